@@ -184,7 +184,8 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
 def _text_ends(texts: Sequence[str], joined: str) -> Integers:
     """Return the offset after each string in the UTF-8 of their concatenation, `joined`."""
     are_short = len(joined) <= _SHORT_TEXT_CHARS * len(texts)
-    if texts and are_short and "\0" not in joined:  # Finding separators is faster than measuring each string.
+    # Finding separators is faster than measuring each string.
+    if texts and are_short and "\0" not in joined:
         separated = np.frombuffer("\0".join(texts).encode("utf-8", "surrogatepass") + b"\0", np.uint8)
         return np.flatnonzero(separated == 0) - np.arange(len(texts))
     parts: Sequence[str | bytes] = texts
@@ -196,11 +197,13 @@ def _text_ends(texts: Sequence[str], joined: str) -> Integers:
 def decimal_column(values: Sequence[Decimal], data_type: pa.DataType) -> pa.Array:
     """Convert decimals to a column of a decimal type. Raises ArrowInvalid unless each value fits exactly."""
     strings = list(map(Decimal.to_eng_string, values))  # Faster than `str`.
-    if "E" in "".join(strings):  # Even a zero has an exponent if it has many decimal places.
+    # Even a zero has an exponent if it has many decimal places.
+    if "E" in "".join(strings):
         strings = [string if value else "0" for string, value in zip(strings, values, strict=True)]
     texts = text_column(strings)
     if pa.types.is_decimal128(data_type) and _can_parse(texts, data_type.scale):
-        with suppress(pa.ArrowInvalid):  # `_unscaled` below raises an error that names the value.
+        # `_unscaled` below raises an error that names the value.
+        with suppress(pa.ArrowInvalid):
             return texts.cast(data_type)
     numbers = [_unscaled(value, data_type).to_bytes(data_type.byte_width, "little", signed=True) for value in values]
     return pa.Array.from_buffers(data_type, len(values), [None, pa.py_buffer(b"".join(numbers))])
@@ -310,12 +313,14 @@ def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
         convert = _numbers
     else:
         return None
+
     if column.null_count == len(column):
         return None
     if isinstance(column, pa.ChunkedArray):
         column = pa.concat_arrays(column.chunks)
     if not column.null_count:
         return convert(column)
+
     non_null_values = convert(column.drop_null())
     if non_null_values is None:
         return None
@@ -365,7 +370,8 @@ def _decimals(column: pa.Array) -> list[Any]:
     words = np.frombuffer(column.buffers()[1], np.int64, 2 * len(column), 16 * column.offset)  # Two words per value.
     low = words[::2]
     high = words[1::2]
-    if not np.array_equal(high, low >> 63):  # Some value needs more than 64 bits.
+    if not np.array_equal(high, low >> 63):
+        # Some value needs more than 64 bits.
         encoded = column.dictionary_encode()
         values = list(map(Decimal, encoded.dictionary.cast(pa.string()).to_pylist()))
     else:
@@ -399,7 +405,8 @@ def _datetimes(column: pa.Array) -> list[Any] | None:
     if not column.type.tz:
         return cast("list[Any]", numbers.astype(f"M8[{unit}]").tolist())
     in_utc = map(_EPOCH.__add__, numbers.astype(f"m8[{unit}]").tolist())
-    zone = pa.lib.string_to_tzinfo(column.type.tz)  # The `as_py` of a time with a zone imports pandas.
+    # The `as_py` of a time with a zone imports pandas.
+    zone = pa.lib.string_to_tzinfo(column.type.tz)
     return list(map(datetime.astimezone, in_utc, repeat(zone)))
 
 
@@ -436,7 +443,8 @@ def from_numpy(value: Any) -> Any:
 def _cast_exactly(value: Any, dtype: str, reason: str) -> Any:
     """Cast a numpy scalar or array. Raises NoPythonValue if the cast is lossy."""
     narrow = value.astype(dtype)
-    if np.any((narrow != value) & (value == value)):  # NaN and NaT never equal themselves, so ignore them.
+    # NaN and NaT never equal themselves, so ignore them.
+    if np.any((narrow != value) & (value == value)):
         raise NoPythonValue(f"{reason}; round it with .astype({dtype!r})")
     return narrow
 
@@ -557,7 +565,8 @@ def aggregate(function: str, keys: pa.Array | pa.ChunkedArray, *values: pa.Array
     """
     try:
         from pyarrow._acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
-    except ImportError:  # The private module may move between pyarrow versions.
+    except ImportError:
+        # The private module may move between pyarrow versions.
         from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
 
     names = [str(number) for number in range(len(values))]

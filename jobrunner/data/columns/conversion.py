@@ -83,26 +83,32 @@ def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_sto
     data_type = column.type
     convert = partial(conform, path=path, is_stored=is_stored)
     if pa.types.is_dictionary(data_type):
-        if pa.types.is_dictionary(target) and (is_stored or target.ordered):  # The categories keep their order.
+        # The categories keep their order.
+        if pa.types.is_dictionary(target) and (is_stored or target.ordered):
             categories = convert(column.dictionary, target.value_type)
             indices = column.indices.cast(target.index_type)
             return pa.DictionaryArray.from_arrays(indices, categories, ordered=target.ordered)
         return convert(in_plain_layout(column.dictionary).take(column.indices), target)
+
     if pa.types.is_run_end_encoded(data_type):
         positions = np.arange(column.offset, column.offset + len(column))
         runs = np.searchsorted(numbers_of(column.run_ends), positions, side="right")
         return convert(in_plain_layout(column.values).take(number_column(runs)), target)
+
     if pa.types.is_dictionary(target):
         if target.ordered and column.null_count < len(column):
             raise field_error(path, LOST_CATEGORY_ORDER)
         return convert(column, target.value_type).dictionary_encode().cast(target)
     if pa.types.is_run_end_encoded(target):
         return pc.run_end_encode(convert(column, target.value_type), run_end_type=target.run_end_type)
+
     if isinstance(data_type, pa.BaseExtensionType):
         if not is_stored:
             raise _type_mismatch_error(column, target, path)
         return convert(column.storage, target)
-    if target.extension_name == "arrow.uuid" and family(data_type) is Family.TEXT:  # Rows hold UUIDs as text.
+
+    # Rows hold UUIDs as text.
+    if target.extension_name == "arrow.uuid" and family(data_type) is Family.TEXT:
         column = _uuid_bytes(column, path)
     if target.extension_name == "arrow.bool8" and pa.types.is_boolean(data_type):
         column = column.cast(pa.int8())
@@ -128,7 +134,8 @@ def _flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) 
 
 def in_plain_layout(column: pa.Array) -> pa.Array:
     """Return the same values in an encoding that pyarrow can take, filter and concatenate."""
-    if isinstance(column, pa.NumericArray | pa.BooleanArray | pa.StringArray):  # A fast path for the common types.
+    # A fast path for the common types.
+    if isinstance(column, pa.NumericArray | pa.BooleanArray | pa.StringArray):
         return column
     return conform(column, plain_type(column.type), is_stored=True)
 
@@ -178,7 +185,8 @@ def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stor
 
 
 def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *, is_stored: bool) -> list[pa.Array]:
-    arrays = child_arrays(column) if is_stored else column.flatten()  # `flatten` hides the values of null structs.
+    # `flatten` hides the values of null structs.
+    arrays = child_arrays(column) if is_stored else column.flatten()
     unmatched = {field.name: child for field, child in zip(column.type, arrays, strict=True)}
     columns = []
     for field in target:
@@ -225,7 +233,8 @@ def with_child_arrays(column: pa.Array, target: pa.DataType, arrays: list[pa.Arr
         buffers += [number_column(numbers).cast(width).buffers()[1] for numbers in (offsets, lengths)]
     elif np.any(lengths[is_valid] != target.list_size):
         raise pa.ArrowInvalid(f"each list must have {target.list_size} items")
-    elif column.null_count:  # In a fixed-size list array, a null also occupies `list_size` items.
+    elif column.null_count:
+        # In a fixed-size list array, a null also occupies `list_size` items.
         has_item = np.repeat(is_valid, target.list_size)
         arrays = [arrays[0].take(array_of(np.cumsum(has_item) - 1, pa.int64(), has_item))]
     return pa.Array.from_buffers(target, len(column), buffers[: target.num_buffers], children=arrays)
@@ -244,7 +253,8 @@ def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
     rows = len(column)
     codes = np.full(rows, target.type_codes[chosen], np.int8)
     buffers = [None, pa.py_buffer(codes)]
-    unused_rows = rows  # Each member of a sparse union has a value for every row.
+    # Each member of a sparse union has a value for every row.
+    unused_rows = rows
     if target.mode == "dense":
         offsets = np.arange(rows, dtype=np.int32)
         buffers.append(pa.py_buffer(offsets))
@@ -263,6 +273,7 @@ def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_sto
         raise _type_mismatch_error(column, target, path)
     if not are_numbers:
         return cast_bytes(column, target)
+
     if target_family is Family.FLOAT:
         source = column
         # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
@@ -270,21 +281,25 @@ def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_sto
             source = column.cast(pa.string())
         doubles = source.cast(pa.float64())
         result = doubles.cast(target)
+
         if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(doubles)):
             raise field_error(path, f"a value is too large for a {target}")
         if source_family is not Family.FLOAT and not result.cast(pa.float64()).cast(column.type).equals(column):
             raise field_error(path, f"a value has more digits than a {target}")
         return result
+
     if target_family is Family.DECIMAL:
         return _conform_decimals(column, target, path)
     return column.cast(target)
 
 
 def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
-    if pa.types.is_integer(column.type):  # A direct cast needs enough digits for any value of the integer type.
+    # A direct cast needs enough digits for any value of the integer type.
+    if pa.types.is_integer(column.type):
         column = column.cast(pa.decimal128(DIGITS_MAX, 0))
     result = column.cast(target)
-    if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it rescales.
+    # Arrow misses some overflows when it rescales.
+    if not result.cast(column.type, safe=False).equals(column):
         raise field_error(path, f"a value has more digits than a {target}")
     return result
 

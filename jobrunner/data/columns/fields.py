@@ -44,7 +44,8 @@ def as_row(record: Any) -> Fields | None:
         return {name: getattr(record, name) for name in _field_names(record_type)}
     if hasattr(record_type, "model_dump"):
         dumped = record.model_dump()
-        if isinstance(dumped, dict):  # A root model may hold any value.
+        # A root model may hold any value.
+        if isinstance(dumped, dict):
             return dumped
     return None
 

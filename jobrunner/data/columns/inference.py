@@ -111,6 +111,7 @@ def _type_of_class(kind: type, values: Sequence[Any], type_of_items: _TypeOf) ->
         return _COLUMN_TYPE_BY_CLASS[kind]
     if kind is int:
         return _int_type(values)
+
     non_null = [value for value in values if value is not None]
     if kind is Decimal:
         return _decimal_type(non_null)
@@ -122,6 +123,7 @@ def _type_of_class(kind: type, values: Sequence[Any], type_of_items: _TypeOf) ->
         return _none_if_conflicting(["list", type_of_items(list(chain.from_iterable(non_null)))])
     if kind is dict:
         return _dict_type(non_null, type_of_items)
+
     if items := _vector_item_type(non_null):
         return ["list", items]
     return type_of_items(list(map(plain_value, non_null)))
@@ -178,7 +180,8 @@ def datetime_types(values: Sequence[datetime]) -> set[str]:
     zones = list(map(attrgetter("tzinfo"), values))
     try:
         return set(map(_datetime_type, set(zones)))
-    except TypeError:  # The zones of dateutil are not hashable.
+    except TypeError:
+        # The zones of dateutil are not hashable.
         return set(map(_datetime_type, {id(zone): zone for zone in zones}.values()))
 
 
@@ -203,11 +206,15 @@ def plain_value(value: Any) -> Any:
         return value
     if getattr(value, "nanosecond", 0) or (isinstance(value, timedelta) and getattr(value, "nanoseconds", 0)):
         raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds, so round it")
+
     for kind, to_plain in _CONVERTERS_BY_BASE_CLASS:
         if isinstance(value, kind):
             return to_plain(value)
-    if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
+
+    # A list would lose the labels of a pandas.Series.
+    if hasattr(value, "to_dict") and hasattr(value, "tolist"):
         raise ColumnTypeError(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")
+
     convert = getattr(value, "tolist", None) or getattr(value, "item", None)
     try:
         if callable(convert):
@@ -219,6 +226,7 @@ def plain_value(value: Any) -> Any:
                 return converted
     except NoPythonValue as error:
         raise ColumnTypeError(str(error)) from error
+
     raise ColumnTypeError(f"{value!r:.200} of type {type(value).__name__} has no column type")
 
 

@@ -89,7 +89,8 @@ def copy_container(value: Any) -> Any:
 
 def copy_if_mutable(value: Any) -> Any:
     """Return a deep copy of a mutable value, or the value itself if it is immutable or cannot be copied."""
-    if is_immutable(value) or isinstance(value, str | bytes):  # Copying would call a subclass's constructor again.
+    # Copying would call a subclass's constructor again.
+    if is_immutable(value) or isinstance(value, str | bytes):
         return value
     with suppress(Exception):
         return pickle.loads(_pickled(value))  # Several times faster than deepcopy.

@@ -138,6 +138,7 @@ def plain_copy(value: Any) -> Any:
         return kind(map(plain_copy, value))
     if kind is dict:
         return {name: item if type(item) in _SCALARS else plain_copy(item) for name, item in value.items()}
+
     if kind is Float32:
         return np.float32(value)
     if kind is MapDict:
@@ -148,14 +149,17 @@ def plain_copy(value: Any) -> Any:
         return value[()]
     if kind is Float32List and {float}.issuperset(map(type, value)):  # A list that was read from a float32 vector.
         vector = np.array(value, np.float32)
-        if np.array_equal(vector, value, equal_nan=True):  # A function may have changed the items.
+        # A function may have changed the items.
+        if np.array_equal(vector, value, equal_nan=True):
             return vector
+
     if kind.__name__ in ("NaTType", "NAType"):  # pandas.NaT and pandas.NA.
         return None
     if isinstance(value, Enum):
         return plain_copy(value.value)
     if isinstance(value, UUID):
         return str(value)
+
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
         return plain_copy(value._asdict())
     if (row := as_row(value)) is not None:
@@ -176,7 +180,8 @@ def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
     if isinstance(table, pa.Table):
         batches = table.to_batches()
     for batch in filter(len, batches):
-        yield pa.concat_arrays([batch.to_struct_array()])  # User code may reuse the memory of a numpy array.
+        # User code may reuse the memory of a numpy array.
+        yield pa.concat_arrays([batch.to_struct_array()])
 
 
 # --- types -----------------------------------------------------------------------------------------------------------
@@ -190,6 +195,7 @@ def row_type(data_type: pa.DataType) -> ColumnType:
         return ["list", row_type(data_type.value_type)]
     if pa.types.is_dictionary(data_type):
         return row_type(data_type.value_type)
+
     if family(data_type) is Family.TEXT:
         return "str"
     if family(data_type) is Family.BYTES and not pa.types.is_fixed_size_binary(data_type):
@@ -202,6 +208,7 @@ def row_type(data_type: pa.DataType) -> ColumnType:
         type_name = _NARROW_TYPE_NAMES.get(data_type) or inference.type_of_arrow(data_type)
         if type_name:
             return type_name
+
     data_type = _without_metadata(data_type)
     serialized = encode_arrow_schema(pa.schema([("", data_type)]))
     return f"{_OPAQUE_PREFIX}{data_type} {serialized}"
@@ -302,9 +309,11 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     valid = None
     has_none = _NONE in kinds
     kinds.discard(_NONE)
-    if has_none and kinds != {str}:  # `text_column` is faster with the nulls in place.
+    # `text_column` is faster with the nulls in place.
+    if has_none and kinds != {str}:
         valid = np.fromiter(map(is_not, values, repeat(None)), bool, len(values))
         values = [value for value in values if value is not None]
+
     try:
         if not kinds:
             column = pa.nulls(0, target or pa.null())
@@ -318,11 +327,13 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
         raise field_error(path, UNDECODABLE_TEXT) from error
     except (pa.ArrowException, OverflowError) as error:
         raise field_error(path, error) from error
+
     if valid is not None:
         if is_struct_with_union(column.type):
             raise field_error(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
         positions = np.maximum(np.cumsum(valid) - 1, 0)  # The index of each value among those that are not None.
         column = column.take(array_of(positions, pa.int64(), valid))
+
     if target is None:
         return column
     return conform(column, target, path)
@@ -375,10 +386,12 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
         return _struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
+
     if kind in _NUMPY_SCALARS:
         return _numbers(np.array(values, kind))
     if kind in _BUILDERS and (column := _BUILDERS[kind](values)) is not None:
         return column
+
     is_pandas_time = kind.__name__ in ("Timestamp", "Timedelta") and kind.__module__.startswith("pandas")
     if is_pandas_time and getattr(target, "unit", "") == "ns":
         time_type = pa.duration("ns")
@@ -387,15 +400,19 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
             zone = column_of(truncated, None, path).type.tz
             time_type = pa.timestamp("ns", zone)
         return _numbers(np.array([value.value for value in values], np.int64), time_type)
+
     if kind is Decimal and target is not None and pa.types.is_decimal(target):
         return decimal_column(values, target)
     if kind is Decimal:
-        with suppress(pa.ArrowInvalid):  # Most values fit the default scale, so try it before inferring a scale.
+        # Most values fit the default scale, so try it before inferring a scale.
+        with suppress(pa.ArrowInvalid):
             return decimal_column(values, _DEFAULT_DECIMAL)
+
     try:
         if kind in inference.PLAIN_CLASSES:
             return _inferred_scalars(kind, values)
-        if kind in IMMUTABLE:  # `plain_copy` would return these values unconverted.
+        # `plain_copy` would return these values unconverted.
+        if kind in IMMUTABLE:
             plain = list(map(inference.plain_value, values))
         else:
             plain = list(map(plain_copy, values))
@@ -526,15 +543,19 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
         return _map_column(values, target, path)
     if target == pa.month_day_nano_interval():
         return _interval_column(values, path)
+
     item_type = None
     if target is not None and is_list(target):
         item_type = target.value_type
+
     # If all vectors are empty and there is a target type, their dtype is ignored.
     if kind is np.ndarray and _are_vectors_of_one_dtype(values) and (target is None or any(map(len, values))):
         numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
         return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
+
     if kind is tuple and target is not None and _tuples_fit_struct(values, target):
         return _tuple_column(values, target, path)
+
     try:
         items = column_of(list(chain.from_iterable(values)), item_type, path)
     except ColumnTypeError:

@@ -206,10 +206,12 @@ def plain_type(data_type: pa.DataType) -> pa.DataType:
     if pa.types.is_run_end_encoded(data_type):
         return plain_type(data_type.value_type)
     if pa.types.is_dictionary(data_type):
-        if isinstance(data_type.value_type, pa.BaseExtensionType):  # Arrow's IPC format does not support this.
+        # Arrow's IPC format does not support this.
+        if isinstance(data_type.value_type, pa.BaseExtensionType):
             return plain_type(data_type.value_type)
         index = data_type.index_type
-        if index.bit_width < 32:  # A narrow index could overflow when the dictionaries of batches are combined.
+        # A narrow index could overflow when the dictionaries of batches are combined.
+        if index.bit_width < 32:
             index = pa.int32()
         return pa.dictionary(index, plain_type(data_type.value_type), data_type.ordered)
     if data_type.num_fields:
@@ -233,16 +235,19 @@ def wider_type(
         return left
     if pa.types.is_null(left):
         return right
+
     wider = partial(wider_type, is_exact=is_exact, is_computed=is_computed)
     pair = (left, right)
     if all(map(pa.types.is_nested, pair)):
         return _wider_nested(left, right, wider)
+
     if is_exact or is_ordered_categorical(left) != is_ordered_categorical(right):
         raise NoCommonType
     if is_ordered_categorical(left):
         return pa.dictionary(pa.int32(), wider(left.value_type, right.value_type), ordered=True)
     if any(map(pa.types.is_dictionary, pair)):
         return wider(value_type(left), value_type(right))
+
     families = set(map(family, pair))
     if families <= NUMBERS:
         return _wider_number(pair, is_computed=is_computed)
@@ -259,19 +264,23 @@ def _wider_number(pair: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataT
     families = set(map(family, pair))
     if families == {Family.FLOAT}:
         return max(pair, key=lambda kind: kind.bit_width)
-    if Family.FLOAT in families:  # pandas stores an integer column as floats if it has a missing value.
+    # pandas stores an integer column as floats if it has a missing value.
+    if Family.FLOAT in families:
         if Family.DECIMAL in families and not is_computed:
             raise NoCommonType
         return pa.float64()
+
     if families == {Family.INTEGER}:
         common = np.promote_types(*map(str, pair))
         if common.kind == "f":  # A signed integer and a uint64.
             return pa.decimal128(DIGITS_MAX, 0)
         return pa.from_numpy_dtype(common)
+
     scale = max(getattr(kind, "scale", 0) for kind in pair)
     precision = scale + max(map(_integer_digits, pair))
     if is_computed:
         precision = WIDE_DIGITS_MAX if any(map(pa.types.is_decimal256, pair)) else DIGITS_MAX
+
     decimal = decimal_with(precision, scale)
     if decimal is None:
         raise NoCommonType

@@ -205,7 +205,8 @@ def _encode_value(value: object, chars_max: int) -> tuple[bytes, bool]:
 
 def _as_json(entry: _KeptRecord, line: int | None) -> str:
     offset = entry.position.offset
-    if entry.position.row is not None:  # A row has no byte offset of its own, only the offset of its row group.
+    # A row has no byte offset of its own, only the offset of its row group.
+    if entry.position.row is not None:
         offset = -1
         line = entry.position.row
     fields = {
@@ -229,22 +230,26 @@ def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: 
     if not isinstance(format, LineFormat):
         yield from (None for _ in offsets)
         return
+
     with open_input(url) as file:
         text = open_text(file, url, encoding=format.encoding or encoding)
         position = text.start_offset
         line = 1
         data = text.head
         previous_byte = b""
+
         for offset in offsets:
             if not 0 <= offset <= _SCANNED_BYTES_MAX:
                 yield None
                 continue
+
             while position < offset:
                 data = data or read_exactly(text.file, BLOCK_BYTES)
                 skipped = data[: offset - position]
                 data = data[offset - position :]
                 if not skipped:
-                    break  # The file was truncated; its reader will report that.
+                    # The file was truncated; its reader will report that.
+                    break
                 line += format.open_source().count_line_ends(skipped, previous_byte)
                 position += len(skipped)
                 previous_byte = skipped[-1:]

@@ -87,7 +87,8 @@ def _type_name(column: str, kind: object) -> str:
         if kind.lower() == "float":
             raise SpecError(f"types= for column {column!r}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
-            if kind not in ("int64", "float64", "string"):  # Accept these common names without importing pyarrow.
+            # Accept these common names without importing pyarrow.
+            if kind not in ("int64", "float64", "string"):
                 value_texts.named_type(kind)
             return kind
     elif isinstance(kind, pa.DataType):

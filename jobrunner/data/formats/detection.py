@@ -109,9 +109,11 @@ def detect_uncompressed(head: bytes, *, encoding: str = "") -> DetectedContent:
             return DetectedContent(other_format=f"{description}: {advice}")
     if head[257:262] == b"ustar":
         return DetectedContent(other_format=f"a tar archive: {UNPACK_ADVICE}")
+
     for mark, name in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return DetectedContent(bom_bytes=len(mark), encoding=name)
+
     if not encoding and _WARC.match(head):
         return DetectedContent(
             other_format='a WARC file: use input_format = "warc", or set input.encoding = utf-8 to read it as lines'
@@ -225,9 +227,11 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     """
     if codec == "zstd":
         return _estimate_zstd_bytes(file, size)
+
     gzip = partial(zlib.decompressobj, 16 + zlib.MAX_WBITS)
     new_decompressor: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
     stream = new_decompressor()
+
     members = 1
     compressed_bytes = 0
     text_bytes = 0
@@ -242,9 +246,11 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
             except (OSError, zlib.error, lzma.LZMAError):
                 return 0
             data = stream.unused_data.lstrip(b"\0\r\n")
+
     estimate = size * text_bytes // max(1, compressed_bytes)
     if codec != "gzip" or members > 1:
         return estimate
+
     # A gzip member ends with its decompressed size modulo 2**32. If that is far below the estimate, the file probably
     # has several members.
     file.seek(size - 4)

@@ -596,7 +596,8 @@ class FileSource(DataSource):
 
     def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         """Prefetch the first bytes that `read` will need from a remote file, while earlier files are being read."""
-        if byte_range.file.cut is None:  # The file is split by plain byte ranges.
+        if byte_range.file.cut is None:
+            # The file is split by plain byte ranges.
             stream.range_end = byte_range.end
         if byte_range.start == 0:
             stream.expect_start()
@@ -685,7 +686,8 @@ def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
 
 def _warn_if_large(unsplittable: Sequence[InputFile], context: ReadContext) -> None:
     size_max = _WARNING_SPLITS * context.split_bytes_for(0)
-    if context.tasks:  # A small file is then divided by records, even if it is not splittable.
+    if context.tasks:
+        # A small file is then divided by records, even if it is not splittable.
         size_max = max(size_max, RECORD_SPLIT_BYTES_MAX)
     largest = max(unsplittable, key=lambda file: file.bytes, default=None)
     if largest and largest.bytes > size_max:
@@ -711,7 +713,8 @@ def _read_heads(
             size = min(size, file.bytes)
         try:
             return read_head(file.url, size)
-        except PermissionError:  # Workers may have permissions that this client lacks.
+        except PermissionError:
+            # Workers may have permissions that this client lacks.
             return None
 
     files_to_open = [files[index] for index in selected]
@@ -746,11 +749,14 @@ def open_file_range(
         progress=progress,
         _planning=ReadPlanning(hints=hints or ScanHints()),
     )
+
     if isinstance(file, InputFile):
         end = file_range.start + file_range.length
         return open_range(plan.format, ByteRange(file, file_range.start, end, context))
+
     data = file.data
-    if file.is_stored:  # `data` is only a reference to a large blob.
+    if file.is_stored:
+        # `data` is only a reference to a large blob.
         data = b"".join(read_stored(file.data))
     return open_split(plan.format, InputSplit(file.url, data), context)
 
@@ -864,10 +870,12 @@ class _FileReader(_FormatReader):
             if byte_range.end - byte_range.start < planned.bytes:
                 raise unsplittable_error(planned.url)
             byte_range = msgspec.structs.replace(byte_range, end=UNBOUNDED_SIZE)
+
         if is_compressed:
             codec = detect_compression(read_exactly(file, HEAD_BYTES), name)
             file.seek(0)
             file = cast(BinaryIO, compression.DecompressedFile(file, planned.url, codec))
+
         raw = _ErrorRecordingFile(file, is_seekable=not is_compressed)
         stream = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
         try:
@@ -875,7 +883,9 @@ class _FileReader(_FormatReader):
         except Exception:
             if raw.error is None:
                 raise
-        if raw.error is not None:  # Drop the format's traceback, so that the error is blamed on the storage.
+
+        # Drop the format's traceback, so that the error is blamed on the storage.
+        if raw.error is not None:
             raise raw.error.with_traceback(None)
 
     def _add_partition_fields(self, records: list[Any]) -> list[Any]:
@@ -1060,6 +1070,7 @@ class _YieldedRecords(RecordReader):
         for item in self._items:
             if self._progress is not None:
                 self._progress()
+
             if isinstance(item, tables):
                 if records:
                     yield records
@@ -1070,6 +1081,7 @@ class _YieldedRecords(RecordReader):
                 records = []
                 size = 0
                 continue
+
             records.append(object_reuse.copy_if_mutable(item))
             size += _size_of(item)
             # A mutable record that could not be copied must be yielded before the format can modify it.
@@ -1078,6 +1090,7 @@ class _YieldedRecords(RecordReader):
                 yield records
                 records = []
                 size = 0
+
         if records:
             yield records
 
@@ -1176,7 +1189,8 @@ def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
         try:
             yield file
         except OSError as error:
-            if error.errno is not None:  # Without an errno, setting `filename` would hide the error's message.
+            # Without an errno, setting `filename` would hide the error's message.
+            if error.errno is not None:
                 error.filename = error.filename or planned.url
             raise
 

@@ -152,7 +152,9 @@ class RowTextEncoder:
         rows = rows_of(batch)
         if "map<" in str(batch.schema.types):
             rows = list(map(_with_json_maps, rows))
-        if "extension<" in str(batch.schema.types):  # Extension types yield objects, such as UUIDs, to convert.
+
+        # Extension types yield objects, such as UUIDs, to convert.
+        if "extension<" in str(batch.schema.types):
             return row_values.capture_rows(rows)
         return rows
 
@@ -392,7 +394,8 @@ class PartitionedFormat(
             names = (cast(str, partition_by),)
         check_partition_names(names)
         msgspec.structs.force_setattr(self, "partition_by", names)
-        if check_input_options := getattr(super(), "__post_init__", None):  # An input base class may define it.
+        # An input base class may define this hook too.
+        if check_input_options := getattr(super(), "__post_init__", None):
             check_input_options()
 
     def partitioning(self) -> Sequence[str]:
@@ -457,7 +460,7 @@ class PartWriter:
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         """Write rows. Raises BadOutput, OSError."""
-        if not getattr(self._writer, "keeps_categories", False):  # Categories are the values of an Arrow dictionary.
+        if not getattr(self._writer, "keeps_categories", False):
             batch = conversion.without_unused_categories(batch)
         self._writer.write_batch(batch)
         self.records += len(batch)
@@ -522,6 +525,7 @@ def _writing(
     compressor = None
     if codec:
         compressor = compression.CompressingWriter(file, codec)
+
     sink = _ErrorRecordingSink(cast(BinaryIO, compressor or file))
     try:
         writer, stream = _open_writer(plan.format, method, writer_class, _WriterStream(sink, workspace), schema)
@@ -532,8 +536,11 @@ def _writing(
             raise
     finally:
         sink.is_finished = True
-    if sink.error is not None:  # Drop the format's traceback, so that the error is blamed on the storage.
+
+    # Drop the format's traceback, so that the error is blamed on the storage.
+    if sink.error is not None:
         raise sink.error.with_traceback(None)
+
     writer.release()
     _flush_wrappers(stream)
     if sink.late_bytes:
@@ -541,6 +548,7 @@ def _writing(
             f"output_format {name}: {sink.late_bytes} bytes were still buffered after the writer's close(); "
             "close every wrapper of the stream there, such as a TextIOWrapper"
         )
+
     if compressor:
         compressor.close()
 

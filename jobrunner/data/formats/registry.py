@@ -105,7 +105,9 @@ def row_output(plan: OutputPlan) -> OutputPlan:
     """Return the plan with which an output's rows are written. Raises BadOutput if its format writes only pairs."""
     if plan.format.open_sink().writes_rows():
         return plan
-    if not plan.is_printed:  # An output that is only printed can fall back to JSON Lines.
+
+    # An output that is only printed can fall back to JSON Lines.
+    if not plan.is_printed:
         raise BadOutput(
             f"got rows, but the output format {type(plan.format).__name__} writes only (key, value) pairs: "
             f"use {ROW_FORMATS}, or yield pairs"
@@ -133,12 +135,14 @@ def resolve_format(key: str, value: object, base: type) -> Any:
     """Resolve a name or format object to an instance of `base`, without checking its options. Raises SpecError."""
     if isinstance(value, base):
         return value
+
     name = options = ""
     if isinstance(value, str):
         name, _, options = value.partition(":")
     format_class = None
     if name in BUILT_IN or (name and not options):
         format_class = class_named(name)
+
     if format_class is not None and issubclass(format_class, base):
         try:
             if options:
@@ -146,11 +150,14 @@ def resolve_format(key: str, value: object, base: type) -> Any:
             return format_class()
         except TypeError as error:
             raise SpecError(f"{key}: {value!r} needs options, as in {format_class.__name__}(...): {error}") from None
+
     if isinstance(value, type) and issubclass(value, base):
         raise SpecError(f"{key} must be an instance, as in {value.__name__}(), not the class {value.__name__}")
+
     names = _built_in_choices(base)
     installed = {point.name for point in _entry_points()} - set(BUILT_IN)
-    if format_class:  # The user named an input format for output, or vice versa.
+    if format_class:
+        # The user named an input format for output, or vice versa.
         installed.discard(str(value))
     names += sorted(installed)
     expected = f"{', '.join(names)}, or an instance of {base.__name__}"
@@ -184,11 +191,14 @@ def _with_options(key: str, format: Any, text: str) -> Any:
             raise SpecError(f"{key}: the option {shown_url(item)!r} is invalid; {fix}")
         if choices := _literal_choices(types[name]):
             check_choice(name, value, choices)
+
         if is_list:
-            items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
+            # A comma in parentheses does not separate items.
+            items = re.split(r",(?![^(]*\))", value)
             options.setdefault(name, []).extend(items)
         else:
             options[name] = value
+
     try:
         return msgspec.convert(options, format, strict=False)
     except msgspec.ValidationError as error:
@@ -312,7 +322,8 @@ def _encode_options(format: object) -> str:
         if is_same and _has_same_attributes(format, rebuilt):
             return data.decode()
         return ""
-    except Exception:  # The constructor and the comparisons are third-party code.
+    except Exception:
+        # The constructor and the comparisons are third-party code.
         return ""
 
 
@@ -328,7 +339,8 @@ def _has_same_attributes(format: object, other: object) -> bool:
 def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
     """Return the format of a part from its manifest entry. Raises SpecError."""
     options = msgspec.json.decode(entry.options)
-    if entry.type in (*TABLES, *_TABLE_OUTPUTS):  # A manifest must not direct its reader to a catalog or a server.
+    # A manifest must not direct its reader to a catalog or a server.
+    if entry.type in (*TABLES, *_TABLE_OUTPUTS):
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))

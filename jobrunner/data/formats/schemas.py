@@ -69,10 +69,12 @@ def _declared_type(hint: Any, parents: tuple[object, ...]) -> pa.DataType:
         if hint.lower() == "float":
             raise ValueError(AMBIGUOUS_FLOAT)
         return value_texts.named_type(hint)
+
     if fields := _declared_fields(hint, parents):
         return pa.struct(fields)
     if isinstance(hint, type) and hint in _EXAMPLE_VALUES:
         return row_values.column_of([_EXAMPLE_VALUES[hint]]).type
+
     origin = get_origin(hint)
     arguments = [argument for argument in get_args(hint) if argument not in (NoneType, ...)]
     if origin is Literal or isinstance(hint, EnumType):

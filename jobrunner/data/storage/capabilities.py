@@ -120,9 +120,12 @@ def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, st
         try:
             return tests[suffix](store, f"{path}.{suffix}")
         except OSError as error:
-            if tests[suffix] is _test_create:  # This test also checks that the store is writable.
+            # This test also checks that the store is writable.
+            if tests[suffix] is _test_create:
                 raise
-            if error.errno not in (*NOT_SUPPORTED, errno.ENOENT):  # Some servers answer unknown requests with 404.
+
+            # Some servers answer unknown requests with 404.
+            if error.errno not in (*NOT_SUPPORTED, errno.ENOENT):
                 raise
             return False
         except CommitRefused:
@@ -163,10 +166,12 @@ def _quick_probe(store: ObjectStore, path: str, *, reserves: bool) -> bool:
                 store.delete(path)
             raise
         store.delete(path)
-        return not all(created) and store.sends_conditional_create  # The library must send a conditional request.
+        # The library must send a conditional request.
+        return not all(created) and store.sends_conditional_create
 
     def reserve() -> None:
-        if reserves:  # Check the permission to start and to cancel a staged file.
+        # Check the permission to start and to cancel a staged file.
+        if reserves:
             target = f"{path}.reserve"
             store.withdraw(StagedObject(target, store.reserve(target, target, {})))
 
@@ -194,6 +199,7 @@ def _test_release(store: ObjectStore, path: str) -> bool:
     """Test that a staged file is invisible, keeps its metadata, and is not recreated by a second release."""
     if not store.can_withdraw:
         return False
+
     source = f"{path}.staged"
     sink = store.stage(path, source, {"jr-job": "probe"})
     try:
@@ -201,15 +207,19 @@ def _test_release(store: ObjectStore, path: str) -> bool:
         sink.sync()
         if store.head(path) is not None:
             return False
-        with contextlib.suppress(FileNotFoundError):  # The request was retried, or the server does not support it.
+
+        # The request was retried, or the server does not support it.
+        with contextlib.suppress(FileNotFoundError):
             store.release(sink.staged, if_absent=True)
         released = store.head(path)
         store.delete(path)
+
         for _ in range(_RELEASE_TRIES):
             with contextlib.suppress(OSError):
                 with contextlib.suppress(FileNotFoundError):
                     store.release(sink.staged)
                 break
+
         if released is None or released.metadata.get("jr-job") != "probe":
             return False
         return store.head(path) is None

@@ -78,7 +78,8 @@ class DecompressedFile:
             return action()
         except (*DECOMPRESSION_ERRORS, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise  # A real I/O error. For corrupt data, libraries raise OSError without an errno.
+                # A real I/O error. For corrupt data, libraries raise OSError without an errno.
+                raise
             text = f"{shown_url(self._url)}: cannot decompress, the file is corrupt or truncated: {error}"
             raise BadCompression(text, url=self._url) from error
 
@@ -209,7 +210,9 @@ def _zlib_blocks(file: BinaryIO) -> Iterator[bytes]:
             stream = zlib.decompressobj()
         yield stream.decompress(data, MEMBER_BYTES)
         data = stream.unused_data or stream.unconsumed_tail
-    if not stream.eof:  # No flush is needed: zlib consumes the final checksum only after it has returned all data.
+
+    # No flush is needed: zlib consumes the final checksum only after it has returned all data.
+    if not stream.eof:
         raise EOFError("unexpected end of file in a stream")
 
 
@@ -229,7 +232,8 @@ def decompress_snappy(data: bytes, size_max: int) -> bytes:
 
 def decompress_lz4(data: bytes, size_max: int) -> bytes:
     """Decompress a raw LZ4 block. Raises ValueError."""
-    import lz4.block  # Arrow's codec does not report the decompressed size.
+    # Arrow's codec does not report the decompressed size.
+    import lz4.block
 
     try:
         text: bytes = lz4.block.decompress(data, uncompressed_size=size_max)

@@ -80,7 +80,8 @@ class GcsStore(GenericStore):
         self._upload(path, data)
 
     def create(self, path: str, data: bytes) -> bool:
-        return self.replace(path, data, "0")  # Generation 0 means that the object must not exist.
+        # Generation 0 means that the object must not exist.
+        return self.replace(path, data, "0")
 
     def replace(self, path: str, data: bytes, version: str) -> bool:
         try:
@@ -111,7 +112,9 @@ class GcsStore(GenericStore):
         content, version = self.read(reserved)
         if content == data or self.replace(reserved, data, version):
             return StagedObject(target, reserved)
-        content, _ = self.read(reserved)  # A concurrent or repeated request may have written the same data.
+
+        # A concurrent or repeated request may have written the same data.
+        content, _ = self.read(reserved)
         if content != data:
             raise FileNotFoundError(errno.ENOENT, "withdrawn", reserved)
         return StagedObject(target, reserved)

@@ -27,11 +27,13 @@ def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: 
         if not parts:
             yield path
             return
+
         part, *rest = parts
         if not glob.has_magic(part):
             if exists(literal_path := os.path.join(path, part)):
                 yield from matches(literal_path, rest)
             return
+
         if part == "**":
             yield from matches(path, rest or [""])
         for entry in _local_entries(path):
@@ -39,9 +41,11 @@ def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: 
                 continue
             if not include_hidden and entry.name.startswith(".") and not part.startswith("."):
                 continue
+
             child = os.path.join(path, entry.name)
             if not is_wanted(child):
                 continue
+
             if not rest:
                 yield child
             if entry.is_file(follow_symlinks=False):

@@ -154,17 +154,20 @@ def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:
     entry = tree.info(source)
     if entry is None:
         return RenameResult.GONE
+
     children = []
     if entry.is_directory:
         try:
             children = tree.list(source)
         except (FileNotFoundError, NotADirectoryError):
             return RenameResult.GONE
+
     rename_error: OSError | None = None
     try:
         tree.rename(source, target)
     except OSError as error:
         rename_error = error
+
     if tree.info(source) is None:
         return _check_target(tree, source, target, children)
     if tree.info(target) is not None:
@@ -215,7 +218,8 @@ def probe_renames(tree: FileTree, directory: str) -> RenameResult:
         if rename_and_check(tree, f"{probe}/a", f"{probe}/c") is not RenameResult.DONE:
             return RenameResult.NOTHING
         result = rename_and_check(tree, f"{probe}/c", f"{probe}/b")
-        if result is RenameResult.OCCUPIED:  # Try again, because a failed request also looks like OCCUPIED.
+        # Try again, because a failed request also looks like OCCUPIED.
+        if result is RenameResult.OCCUPIED:
             result = rename_and_check(tree, f"{probe}/c", f"{probe}/b")
         if tree.list(f"{probe}/b") == ["y"]:
             return result

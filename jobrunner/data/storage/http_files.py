@@ -43,6 +43,7 @@ def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
             await response.read()  # Frees the connection for the next request.
         elif response.status == _RANGE_NOT_SATISFIABLE:
             size = 0
+
         has_ranges = response.status == _PARTIAL_CONTENT
         is_html = response.content_type == "text/html"
         path = response.url.path

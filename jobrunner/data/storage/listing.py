@@ -163,7 +163,8 @@ def list_inputs(
 
     def list_remote(text: str) -> tuple[list[InputFile], _ListingNotes]:
         call = partial(_list_remote, text, as_records=as_records, may_be_empty=may_be_empty)
-        if may_be_empty:  # Bypass the cache: an incremental load lists sources again to find new arrivals.
+        # Bypass the cache: an incremental load lists sources again to find new arrivals.
+        if may_be_empty:
             return call()
         return cached_for_planning((text, as_records), call)
 
@@ -181,11 +182,14 @@ def list_inputs(
             notes.missing |= remote_notes.missing
             notes.skipped += remote_notes.skipped
     refuse_inputs(notes.problems)
+
     for directory in notes.directories:
-        if directory.names and _SUCCESS not in directory.names:  # The hidden files of a job's output need no warning.
+        # The hidden files of a job's output need no warning.
+        if directory.names and _SUCCESS not in directory.names:
             notes.skipped += (
                 f"{directory.url}/{name}" for name in filter(is_hidden, directory.names) if not _NOT_DATA.match(name)
             )
+
     parents = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
@@ -210,7 +214,8 @@ def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
             entries = retry_call(filesystem, path, lambda: filesystem.ls(path, detail=True))
         paths = [entry["name"].rstrip("/") for entry in entries]
         return [child.rpartition("/")[2] for child in paths if child != path.rstrip("/")]
-    except Exception as error:  # Each library has its own exception types.
+    except Exception as error:
+        # Each library has its own exception types.
         if isinstance(error, NOT_FOUND_ERRORS) or is_denial(error):
             return []
         raise to_os_error(error, shown_url(url)) from error
@@ -258,6 +263,7 @@ def _list_local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
     if not path:
         notes.problems.append("'' is not a valid path")
         return
+
     try:
         if glob.has_magic(path) and not exists(path):
             expand = partial(expand_local, is_wanted=partial(notes.is_wanted, pattern=path), include_hidden=False)
@@ -270,6 +276,7 @@ def _list_local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
             directory, name = os.path.split(path)
             if not is_hidden(name) and exists(path) and not is_directory(path):
                 notes.named.setdefault(directory, set()).add(name)
+
         for match in matches:
             yield from _path_files(match, notes)
     except OSError as error:
@@ -292,6 +299,7 @@ def _glob_directories(
     fixed_prefix = parent
     while glob.has_magic(fixed_prefix):
         fixed_prefix = os.path.dirname(fixed_prefix)
+
     ancestors: set[str] = set()
     for path in (match.rstrip("/") for match in matches):
         # Hidden entries are not part of their parent's data.
@@ -300,13 +308,16 @@ def _glob_directories(
             if path in ancestors:
                 break
             ancestors.add(path)
+
     # Include directories without matches, since their files may have been lost.
     if parent == fixed_prefix:
         searched = {parent}
     else:
         searched = {path.rstrip("/") for path in expand(parent)}
-        if parent.endswith("**") and os.path.dirname(parent) == fixed_prefix:  # ** also matches zero directories.
+        # ** also matches zero directories.
+        if parent.endswith("**") and os.path.dirname(parent) == fixed_prefix:
             searched.add(fixed_prefix)
+
     return [
         InputDirectory(url_of(path), pattern=name if path in searched else "", has_input=path in ancestors)
         for path in sorted(ancestors | searched)
@@ -330,18 +341,21 @@ def _path_files(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     link = real_path
     if path != real_path:
         link = os.path.abspath(path)
+
     try:
         status = os.stat(real_path)
     except FileNotFoundError as error:
         notes.note_link(real_path, link)
         notes.note_missing(real_path, f"{path}: {error.strerror}")
         return
+
     if stat.S_ISDIR(status.st_mode):
         is_empty = True
         problem_count = len(problems)
         for file in _files_below(real_path, link, {(status.st_dev, status.st_ino)}, notes):
             is_empty = False
             yield file
+
         if is_empty and len(problems) == problem_count:
             tree = os.walk(real_path, onerror=raise_unless_absent)
             names = [os.path.relpath(os.path.join(top, name), real_path) for top, _, files in tree for name in files]
@@ -399,6 +413,7 @@ def _files_below(
     except OSError as error:
         problems.append(f"{directory}: {error.strerror}")
         return
+
     notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
     visible_entries = [entry for entry in entries if not is_hidden(entry.name)]
     for entry in sorted(visible_entries, key=_path_order):
@@ -407,6 +422,7 @@ def _files_below(
         except OSError as error:
             problems.append(f"{entry.path}: {error.strerror}")
             continue
+
         if entry.is_symlink():
             real_path = _real_path(entry.path)
         else:
@@ -464,6 +480,7 @@ def _list_remote(
                 )
         else:
             roots = [tree.root()]
+
         files, directories = tree.walk(roots)
         if directories and not files:
             names = [name.rpartition("/")[2] for root in roots for name in find_files(tree.filesystem, root["name"])]
@@ -474,10 +491,13 @@ def _list_remote(
         if not (may_be_empty and _is_in_bucket(url)):
             notes.note_missing(url, f"{shown}: No such file or directory")
         return [], notes
-    except Exception as error:  # Each library has its own exception types, so catch them all.
+    except Exception as error:
+        # Each library has its own exception types, so catch them all.
         return [], _ListingNotes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
+
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
-    if as_records:  # Hadoop marks a folder with an empty object.
+    # Hadoop marks a folder with an empty object.
+    if as_records:
         files = {name: info for name, info in files.items() if info.get("size") or not name.endswith("_$folder$")}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
 
@@ -499,5 +519,6 @@ def _is_in_bucket(url: str) -> bool:
         return False
     try:
         return exists(server_of(url))
-    except PermissionError:  # The user's permissions may cover only the input.
+    except PermissionError:
+        # The user's permissions may cover only the input.
         return True

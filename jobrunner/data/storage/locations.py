@@ -39,12 +39,13 @@ _REQUESTS_MAX = 16  # Concurrent requests.
 
 def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
     """Return the extents (byte ranges with their hosts) of the files whose hosts are known, keyed by file index."""
-    this_host = DataHost(socket.gethostname(), is_private=True)  # Other hosts may be unable to read its files.
+    # Other hosts may be unable to read this host's files.
+    this_host = DataHost(socket.gethostname(), is_private=True)
     hosts = {point: _host_of_mount(mount, this_host) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
-        if not is_external(file) or file.bytes <= 0:  # External: a file that is not shipped with the job.
+        if not is_external(file) or file.bytes <= 0:
             continue
         if is_local(file.url):
             if host := lookup_by_mount(file.url, hosts):
@@ -75,7 +76,8 @@ def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int
         with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             paths = (files[index].url.removeprefix(root) for index in largest)
             yield from zip(largest, pool.map(blocks_of, paths), strict=True)
-    except Exception as error:  # Each library has its own exception types.
+    except Exception as error:
+        # Each library has its own exception types.
         logger.warning("%s", shown_url(f"input {root}: block locations unavailable, so maps run on any host: {error}"))
 
 

@@ -52,7 +52,8 @@ def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
         is_remote = prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS
         if is_remote or os.path.islink(prefix):
             return True
-    return "" not in mounts  # "" is the root. Without it, the mount table is unknown.
+    # "" is the root. Without it, the mount table is unknown.
+    return "" not in mounts
 
 
 def is_on_overlay(url: str) -> bool:

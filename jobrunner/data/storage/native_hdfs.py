@@ -58,17 +58,21 @@ class NativeHdfs(BaseFileSystem):
         if unknown:
             fix = "pass only Hadoop's settings, such as dfs.replication, and choose the user with HADOOP_USER_NAME"
             raise ValueError(f"the option {unknown[0]} is not supported; {fix}")
+
         self.protocol = url.scheme
         self._settings = {
             name: str(value).lower() if type(value) is bool else str(value) for name, value in settings.items()
         }
-        host = url.netloc.removesuffix(f":{url.port}")  # Not `hostname`: the name of a nameservice is case-sensitive.
+
+        # Not `hostname`: the name of a nameservice is case-sensitive.
+        host = url.netloc.removesuffix(f":{url.port}")
         port = url.port
         if host and not port and url.scheme == "hdfs" and f"dfs.ha.namenodes.{host}" not in self._configuration():
             port = _RPC_PORT
         options = self._settings
         if port:
             options = _SINGLE_NAME_NODE | self._settings
+
         try:
             super().__init__(host, port, **options)
         except RuntimeError as error:
@@ -116,7 +120,8 @@ class NativeHdfs(BaseFileSystem):
 
 
 def _with_mtime(info: dict[str, Any]) -> dict[str, Any]:
-    return info | {"modificationTime": info["modification_time"]}  # Add the key that WebHDFS uses, for `stat_info`.
+    # Add the key that WebHDFS uses, for `stat_info`.
+    return info | {"modificationTime": info["modification_time"]}
 
 
 class _RetryingClient:

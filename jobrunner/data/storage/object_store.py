@@ -68,7 +68,9 @@ def create_or_read(store: ObjectStore, path: str, data: bytes) -> tuple[bytes, s
     for _ in range(_CREATE_TRIES_MAX):
         if store.create(path, data):
             return data, ""
-        with contextlib.suppress(FileNotFoundError):  # Deleted in the meantime, or a concurrent create is incomplete.
+
+        # The file may have been deleted in the meantime, or a concurrent create may be incomplete.
+        with contextlib.suppress(FileNotFoundError):
             return store.read(path)
     raise OSError(errno.EAGAIN, "the file keeps changing", path)
 
@@ -193,13 +195,16 @@ def retry_call(filesystem: AbstractFileSystem, path: str, call: Callable[[], T])
 
 def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
     """Return the sizes of all files below a directory, by path. Propagates the client library's errors."""
-    if filesystem.async_impl or has_protocol(filesystem, "s3"):  # An object store lists all keys with a prefix at once.
+    # An object store lists all keys with a prefix at once.
+    if filesystem.async_impl or has_protocol(filesystem, "s3"):
         entries = filesystem.find(path, detail=True)
-        sizes = {name: entries[name]["size"] for name in entries if name != path}  # For a file, adlfs returns a list.
+        # For a file, adlfs returns a list.
+        sizes = {name: entries[name]["size"] for name in entries if name != path}
         return {name: size for name, size in sizes.items() if size or not name.endswith("/")}  # Skip folder markers.
     files = {}
     directories = [path]
-    for directory in directories:  # Also visits what this loop appends. fsspec's own walk would hide errors.
+    # The loop also visits the directories that it appends. fsspec's own walk would hide errors.
+    for directory in directories:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             for info in filesystem.ls(directory, detail=True):
                 if info["type"] != "directory":
@@ -421,7 +426,8 @@ class _ManifestSink(DeferredSink):
             return
         try:
             self._store.release(self._sink.staged)
-        except FileNotFoundError:  # If the request was repeated, the first one has consumed the source.
+        except FileNotFoundError:
+            # If the request was repeated, the first one has consumed the source.
             if self._store.head(self.staged.source) is None:
                 raise
         self._sink = None

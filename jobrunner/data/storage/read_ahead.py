@@ -46,7 +46,8 @@ class _ByteBudget:
 
     def reset(self) -> None:
         self.used = 0
-        self._lock = threading.RLock()  # Garbage collection may close a file at any time.
+        # Garbage collection may close a file at any time.
+        self._lock = threading.RLock()
 
     def add(self, count: int) -> None:
         with self._lock:
@@ -118,7 +119,8 @@ class RemoteFile(io.RawIOBase):
     def reopen(self) -> BinaryIO:
         """Return an independent stream, which does not fetch the current piece again."""
         if self._position == 0 and not self.closed:
-            self.seek(-len(self.read(1)), io.SEEK_CUR)  # Load the first piece, so that both streams share it.
+            # Load the first piece, so that both streams share it.
+            self.seek(-len(self.read(1)), io.SEEK_CUR)
         other = RemoteFile(self._fetch, self.size, uses_threads=False)
         other.cache(*self._cached)
         other._current = self._current
@@ -183,9 +185,11 @@ class RemoteFile(io.RawIOBase):
             piece = self._queued[0]
         elif position == last_start + len(last_data):
             self._window = max(size, self._window + 2 * len(last_data))
+
         self._discard(earlier for earlier in self._requested if earlier.step < piece.step)
         while self._queued and self._queued[0].step < piece.step:
             self._queued.popleft()
+
         if piece not in self._requested:
             self._queued.remove(piece)
             self._request(piece)
@@ -343,7 +347,8 @@ def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
         else:
             prepare(file)
     except Exception as error:
-        if getattr(error, "errno", None):  # Other errors recur, with a better message, when the format reads the file.
+        # Other errors recur, with a better message, when the format reads the file.
+        if getattr(error, "errno", None):
             raise
     file.seek(0)
     return file
@@ -371,7 +376,8 @@ class TailCache:
         self._free_bytes = WINDOW_BYTES
 
     def __exit__(self, *_: object) -> None:
-        self.reset()  # This is harmless for a query in another thread, which fetches its files again.
+        # This is harmless for a query in another thread, which fetches its files again.
+        self.reset()
 
     def add(self, file: InputFile, tail: bytes) -> None:
         if file.etag and len(tail) <= self._free_bytes:

@@ -60,13 +60,15 @@ class RemoteTree:
         path = self.path.rstrip("/")
         directory = {"name": path, "type": "directory"}
         if not self.lists_by_prefix:
-            return directory  # If the path is a file, listing it returns that file.
+            # If the path is a file, listing it returns that file.
+            return directory
         # A name with an extension is probably a file, so request its status concurrently with the listing.
         status = BackgroundCall(lambda: file_info(self.filesystem, path), is_deferred="." not in _base_name(directory))
         try:
             if self._entries(path, is_flat=True):
                 return directory
-        except PermissionError:  # The user may be allowed to read but not to list.
+        except PermissionError:
+            # The user may be allowed to read but not to list.
             if status.result()["type"] == "directory":
                 raise
         return status.result()
@@ -91,7 +93,8 @@ class RemoteTree:
                     return self._candidates(directory, remaining)
                 return self._ls(directory)
             except NOT_FOUND_ERRORS:
-                if directory != root and is_file_server(self._url):  # fsspec reports any FTP error as a missing file.
+                # fsspec reports any FTP error as a missing file.
+                if directory != root and is_file_server(self._url):
                     raise
                 return []
 
@@ -122,6 +125,7 @@ class RemoteTree:
         if not is_http(self._url) and not is_file_server(self._url):
             files = {root["name"]: root for root in roots if root["type"] == "file"}
             roots = [root for root in roots if root["type"] != "file"]
+
         level = sorted(root["name"] for root in roots)
         while level and len(files) < self._file_limit:
             next_level = level[self._file_limit :]
@@ -218,7 +222,8 @@ class RemoteTree:
             return keys
         if is_flat or prefix:
             entries = retry_call(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
-            if isinstance(entries, dict):  # If `directory` is the name of a blob, adlfs returns a list instead.
+            # If `directory` is the name of a blob, adlfs returns a list instead.
+            if isinstance(entries, dict):
                 return entries.values()
             if retry_call(filesystem, directory, lambda: _has_blobs_below(filesystem, directory)):
                 raise OSError(f"{directory} is both a blob and a directory, which adlfs cannot list: rename the blob")

@@ -147,7 +147,8 @@ class RecordsWriter(ChunkedWriter):
         key_matrix = _as_byte_matrix(keys)
         value_matrix = _as_byte_matrix(values)
         if key_matrix is None or value_matrix is None:
-            return False  # The caller then writes the columns as pairs.
+            # The caller then writes the columns as pairs.
+            return False
         if key_matrix.shape[1] + value_matrix.shape[1] != self._length:
             return False
         self._file.write(np.hstack((key_matrix, value_matrix)).data.cast("B"))

@@ -27,13 +27,16 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
     """
     names = f"{headers.get('content-encoding', '')},{headers.get('transfer-encoding', '')}".lower()
     codings = [name for name in map(str.strip, names.split(",")) if name not in _NO_CODING]
+
     length = headers.get("content-length", "").partition(",")[0]
     truncation = ""
     if "chunked" not in codings and length.isdecimal() and len(body) < int(length):
         truncation = f"the HTTP body has {len(body)} of {length} bytes"
+
     for coding in reversed(codings):
         if coding not in _DECODERS:
             raise ValueError(f"the HTTP body has the encoding {coding!r:.50}; jobrunner decodes {', '.join(_DECODERS)}")
+
         decoded = bytearray()
         try:
             for data in _DECODERS[coding](body, bytes_max + 1):
@@ -45,6 +48,7 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
         except (ValueError, zlib.error) as error:
             raise ValueError(f"the HTTP body ({coding}) cannot be decoded: {error}") from error
         body = bytes(decoded)
+
     return body, truncation
 
 
@@ -75,7 +79,9 @@ def _decode_gzip(body: bytes, size_max: int) -> Iterator[bytes]:
         raise EOFError
     if not body.startswith(GZIP_MAGIC[:2]):
         yield body
-    while body.startswith(GZIP_MAGIC[:2]):  # Browsers ignore other data after the last member.
+
+    # Browsers ignore other data after the last member.
+    while body.startswith(GZIP_MAGIC[:2]):
         stream = zlib.decompressobj(16 + zlib.MAX_WBITS)
         yield stream.decompress(body, size_max)
         if not stream.eof:

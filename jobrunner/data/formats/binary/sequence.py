@@ -197,7 +197,8 @@ class SequenceReader(RecordReader):
         values: list[bytes] = []
         while head := file.read(_INT.size):
             length = _INT.unpack(head)[0]
-            if length == -1:  # This is _SYNC_ESCAPE, so a sync marker follows.
+            if length == -1:
+                # This is _SYNC_ESCAPE, so a sync marker follows.
                 segment_offset = file.tell() - _INT.size
                 _check_marker(file, header)
                 if segment_offset >= self._range.end:
@@ -208,6 +209,7 @@ class SequenceReader(RecordReader):
                     values = []
                 self._segment_offset = segment_offset
                 continue
+
             key_length = _INT.unpack(self._read_bytes(file, _INT.size))[0]
             keys.append(self._read_bytes(file, key_length))
             values.append(unpack(self._read_bytes(file, length - key_length)))
@@ -215,6 +217,7 @@ class SequenceReader(RecordReader):
                 yield keys, values
                 keys = []
                 values = []
+
         if keys:
             yield keys, values
 
@@ -297,15 +300,19 @@ def _read_vint(file: BinaryIO) -> int:
         first -= 256
     if first >= -112:
         return first
-    if first < -120:  # -121 to -128 precede a negative number of 1 to 8 bytes, and -113 to -120 a positive one.
+
+    # -121 to -128 precede a negative number of 1 to 8 bytes, and -113 to -120 a positive one.
+    if first < -120:
         return ~int.from_bytes(file.read(-120 - first), "big")
     return int.from_bytes(file.read(-112 - first), "big")
 
 
 def _decode_text(data: bytes) -> str:
-    first = data[0]  # The string is prefixed by its length.
+    # The string is prefixed by its length.
+    first = data[0]
     start = 1
-    if first >= 128:  # The length follows in further bytes, as in `_read_vint`.
+    if first >= 128:
+        # The length follows in further bytes, as in `_read_vint`.
         start += 256 - 112 - first
     return data[start:].decode("utf-8", "surrogateescape")
 
@@ -338,7 +345,8 @@ def _choose_writable(column: pa.Field, chosen: str) -> str:
     """Return the name of the Writable for the keys or values. `chosen` is the user's choice. Raises BadOutput."""
     kind = str(column.type)
     compatible = [name for name, (kinds, _) in _ENCODERS.items() if kind in kinds]
-    if chosen and (chosen in compatible or kind == "null"):  # A part without pairs has no types.
+    # A part without pairs has no types.
+    if chosen and (chosen in compatible or kind == "null"):
         return chosen
     if chosen or not compatible:
         subject = "no Writable can"

@@ -164,6 +164,7 @@ class WarcReader(RecordReader):
             starts = self._compressed_starts(codec)
         else:
             starts = self._uncompressed_starts()
+
         try:
             for text, is_wanted in starts:
                 headers, block = self._read_record(text, is_wanted=is_wanted)
@@ -171,6 +172,7 @@ class WarcReader(RecordReader):
                     self._context.progress()
                 if block is None:
                     continue
+
                 try:
                     record = self._build_record(headers, block)
                 except ValueError as error:
@@ -196,16 +198,20 @@ class WarcReader(RecordReader):
         file = self._file
         size = self._range.file.bytes
         is_splittable = codec == "gzip" and size != UNSIZED
+
         first_member: int | None = 0
         if self._range.start:
-            if not is_splittable:  # The first range has all records.
+            if not is_splittable:
+                # The first range has all records.
                 return
             first_member = _find_member(file, start=self._range.start, end=self._range.end)
         if first_member is None:
             return
+
         stop = None  # The first member of the next range.
         if is_splittable:
             stop = _find_member(file, start=self._range.end, end=size)
+
         self._offset = file.seek(first_member)
         if codec == "gzip":
             raw = _DecompressedText(_gzip_blocks(file))
@@ -213,9 +219,11 @@ class WarcReader(RecordReader):
             decompressed = compression.DecompressedFile(file, self._url, codec)
             raw = _DecompressedText((0, data) for data in iter(lambda: decompressed.read(_BUFFER_BYTES), b""))
         text = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
+
         while _has_record(text) and raw.member < (stop or UNBOUNDED_SIZE):
             self._offset = raw.member
             yield text, True
+
         if stop is not None and (raw.member, raw.member_position) != (stop, text.tell()):
             raise self._error(
                 "a gzip member starts inside a record, so the file cannot be split: raise input.split_bytes"
@@ -230,9 +238,11 @@ class WarcReader(RecordReader):
             if not line:
                 raise EOFError("the headers of a record do not end")
             header += line
+
         headers = _header_dict(self._parser.parse(io.BytesIO(header)))
         if not headers.get("content-length", "").isdecimal():
             raise ValueError("a record has no valid Content-Length")
+
         size = int(headers["content-length"])
         block = None
         if is_wanted and self._options.record_types:
@@ -247,6 +257,7 @@ class WarcReader(RecordReader):
         else:
             while size and (data := text.read(min(size, _LIST_BYTES_MAX))):
                 size -= len(data)
+
         line_end = text.readline(2)
         if line_end not in _LINE_ENDS or text.readline(2) != line_end:
             raise EOFError(f"a record does not end after its Content-Length of {headers['content-length']} bytes")
@@ -256,8 +267,10 @@ class WarcReader(RecordReader):
         """Return the record that the map function receives. Raises ValueError for a bad record."""
         record_type = headers.get("warc-type", "").lower()
         url = headers.get("warc-target-uri")
-        if url and url[0] + url[-1] == "<>":  # The grammar of WARC 1.0 has these brackets, and wget writes them.
+        # The grammar of WARC 1.0 has these brackets, and wget writes them.
+        if url and url[0] + url[-1] == "<>":
             url = url[1:-1]
+
         record: dict[str, Any] = {
             "type": record_type,
             "url": url,
@@ -268,8 +281,10 @@ class WarcReader(RecordReader):
             "payload": block,
             "truncated": headers.get("warc-truncated"),
         }
+
         if "warc-segment-number" in headers and self._options.decode:
             raise ValueError("the record is a segment of a larger one; Warc(decode=False) returns the segments")
+
         is_http = "application/http" in headers.get("content-type", "") or (url or "").startswith("http")
         is_response = record_type in ("response", "revisit") and block[:5] == b"HTTP/"
         if is_http and block and (record_type == "request" or is_response):
@@ -282,15 +297,19 @@ class WarcReader(RecordReader):
         source = io.BytesIO(block)
         message = self._parser.parse(source)
         while message.get_statuscode().startswith("1") and block.startswith(b"HTTP/", source.tell()):
-            message = self._parser.parse(source)  # The final response follows an interim one.
+            # The final response follows an interim one.
+            message = self._parser.parse(source)
+
         record["http_headers"] = _header_dict(message)
         record["payload"] = source.read()
         if record["type"] == "request":
             record["method"] = message.protocol
         elif (status := message.get_statuscode()).isdecimal() and len(status) == 3:
             record["status"] = int(status)
+
         if not self._options.decode:
             return
+
         if record["payload"]:
             size_max = self._context.line_bytes_max
             record["payload"], truncation = decode_body(record["payload"], record["http_headers"], bytes_max=size_max)
@@ -364,7 +383,8 @@ def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
                         break
                 return candidate
         except compression.DECOMPRESSION_ERRORS:
-            pass  # Starting at any member before `offset` would fail at the same place.
+            # Starting at any member before `offset` would fail at the same place.
+            pass
         start = offset + 1
     return None
 

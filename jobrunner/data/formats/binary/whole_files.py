@@ -194,7 +194,8 @@ class _WholeFileSource(FileSource):
     one_record_per_file = True
 
     def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        if stream.size <= PIECE_BYTES:  # Do not prefetch a large file: the map function may need only its header.
+        # Do not prefetch a large file: the map function may need only its header.
+        if stream.size <= PIECE_BYTES:
             stream.expect_start()
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:

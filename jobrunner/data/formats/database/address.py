@@ -56,18 +56,21 @@ def parse_address(text: object) -> DatabaseAddress:
         )
     if not isinstance(text, str):
         raise SpecError(f"database: the URL must be a string, not {type(text).__name__}; use {_URL_FORMS}")
+
     match = _URL.fullmatch(text)
     if match is None:
         problem = "the given text is not a URL"
         if scheme := re.match(r"[\w+:]+://", text):
             problem = f"a URL that starts with {scheme[0]} is not supported"
         raise SpecError(f"database: {problem}; use {_URL_FORMS}")
+
     rest = match["rest"]
     if _USER_PASSWORD.match(rest) or _SECRET_PARAMETER.search(unquote(rest)):
         raise SpecError(
             "database: the URL contains a password, which would be stored with the job; remove it, and set "
             "PGPASSWORD or write ~/.pgpass for the submitter and for every worker"
         )
+
     if match["scheme"].lower() == "sqlite":
         return _sqlite_address(rest)
     return DatabaseAddress("postgresql", f"postgresql://{rest}")

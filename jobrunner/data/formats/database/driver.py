@@ -158,6 +158,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
                 if not (start.is_finite() and end.is_finite()):
                     return None
                 return ColumnRange(operand, start, end, str, is_integral=isinstance(lowest, int))
+
         raise SpecError(
             f"partition_on= must be numbers, dates or timestamps, but the driver returns {low!r:.50} to {high!r:.50} "
             f"for {column}; choose another column, or convert it with CAST"

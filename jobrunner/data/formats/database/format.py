@@ -227,7 +227,8 @@ def input_relations(format: Database, urls: Sequence[str]) -> list[Relation]:
         if url != _QUERY and not (is_database_url(url) and parse_address(url) == parse_address(format.url)):
             raise SpecError(f"cannot read the input {shown_url(url)}, because Database has a query; omit the input")
     statement = format.query.rstrip("; \t\r\n")
-    return [Relation("the query", f"({statement}\n)")]  # The line break ends any trailing SQL comment.
+    # The line break ends any trailing SQL comment.
+    return [Relation("the query", f"({statement}\n)")]
 
 
 def output_url(format: Database, text: str) -> str:

@@ -19,7 +19,8 @@ def connect(address: DatabaseAddress) -> Connection:
     return psycopg.connect(
         address.url,
         autocommit=True,
-        prepare_threshold=None,  # A pool such as PgBouncer may give each transaction another session.
+        # A pool such as PgBouncer may give each transaction another session.
+        prepare_threshold=None,
         client_encoding="UTF8",
         connect_timeout=user_timeout or _CONNECT_TIMEOUT_S,
         fallback_application_name="jobrunner",

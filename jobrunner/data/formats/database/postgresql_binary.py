@@ -65,7 +65,8 @@ def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[C
     """Yield the cells of each of the `count` columns in a buffer of complete rows. Modifies the buffer."""
     rows += _PADDING
     data = np.frombuffer(rows, np.uint8)
-    positions = np.array(row_starts, np.int64) + 2  # Skip each row's int16 number of values.
+    # Skip each row's int16 number of values.
+    positions = np.array(row_starts, np.int64) + 2
     for _ in range(count):
         cells = _cells_at(data, positions)
         yield cells
@@ -134,17 +135,21 @@ def _temporal_values(cells: Cells, data_type: pa.DataType) -> npt.NDArray[np.gen
         if ((days == _INT32.min) | (days == _INT32.max)).any():
             raise InexactValueError(_INFINITY_PROBLEM)
         return (days + _EPOCH_DAYS).astype(np.int32)
+
     microseconds = cells.integers(">i8")
     if pa.types.is_timestamp(data_type):
         epoch = _EPOCH_DAYS * _DAY_US
         if ((microseconds == _INT64.min) | (microseconds > _INT64.max - epoch)).any():
             raise InexactValueError(_INFINITY_PROBLEM)
         return microseconds + epoch
+
     if pa.types.is_time(data_type):
         if (microseconds == _DAY_US).any():
             raise InexactValueError("holds 24:00:00, which Arrow lacks; read it with a query that has column::interval")
         return microseconds
-    days = cells.integers(">i4", 8)  # An interval is int64 microseconds, int32 days and int32 months.
+
+    # An interval is int64 microseconds, int32 days and int32 months.
+    days = cells.integers(">i4", 8)
     months = cells.integers(">i4", 12)
     if pa.types.is_duration(data_type):
         return _durations(months=months, days=days, microseconds=microseconds)

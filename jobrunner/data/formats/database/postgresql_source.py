@@ -78,7 +78,8 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
         connection.execute(_BEGIN)
         yield _PostgresqlSource(relation, connection)
         if connection.info.transaction_status == TransactionStatus.INTRANS:
-            connection.rollback()  # A pooler discards its server connection if a client disconnects mid-transaction.
+            # A pooler discards its server connection if a client disconnects mid-transaction.
+            connection.rollback()
 
 
 class _PostgresqlSource(DatabaseSource):
@@ -112,7 +113,8 @@ class _PostgresqlSource(DatabaseSource):
         if schema != "pg_catalog" and not is_known_extension:
             return f"{schema}.{name}"
         if name == "numeric" and modifier >= 0:
-            precision, low_bits = divmod(modifier - 4, 1 << 16)  # The modifier is (precision << 16 | scale) + 4.
+            # The modifier is (precision << 16 | scale) + 4.
+            precision, low_bits = divmod(modifier - 4, 1 << 16)
             scale = (low_bits ^ 1024) - 1024  # Sign-extends the scale, which has 11 bits.
             return f"numeric({precision},{scale})"
         return str(name)
@@ -126,7 +128,8 @@ class _PostgresqlSource(DatabaseSource):
         if not declared.endswith("[]"):
             return kinds
         lists = []
-        for _ in range(_DIMENSIONS_MAX):  # PostgreSQL does not enforce the declared number of dimensions.
+        # PostgreSQL does not enforce the declared number of dimensions.
+        for _ in range(_DIMENSIONS_MAX):
             kinds = list(map(pa.list_, kinds))
             lists += kinds
         return lists
@@ -138,7 +141,8 @@ class _PostgresqlSource(DatabaseSource):
             data = bytearray()
             starts: list[int] = []
             header_bytes = HEADER_BYTES
-            for message in copy:  # Each message is a row. The first also has the header.
+            # Each message is a row. The first also has the header.
+            for message in copy:
                 row = message[header_bytes:]
                 header_bytes = 0
                 if row != TRAILER:
@@ -155,9 +159,11 @@ class _PostgresqlSource(DatabaseSource):
         kind = column.kind
         to_number = "{}"
         to_sql = "{}"
-        is_finite_sql = f"{column.sql} > '-infinity' AND {column.sql} < 'infinity'"  # NaN is above infinity.
+        # NaN is above infinity.
+        is_finite_sql = f"{column.sql} > '-infinity' AND {column.sql} < 'infinity'"
         if pa.types.is_integer(kind) or pa.types.is_time(kind):
             is_finite_sql = "true"
+
         if pa.types.is_date(kind):
             to_number = "{} - date 'epoch'"
             to_sql = "date 'epoch' + {}"
@@ -167,11 +173,13 @@ class _PostgresqlSource(DatabaseSource):
         elif pa.types.is_time(kind):
             to_number = "extract(epoch FROM {})"
             to_sql = "time '00:00' + interval '{} seconds'"
+
         bounds = [f"({to_number.format(f'{end}({column.sql})')})::text" for end in ("min", "max")]
         query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_finite_sql}"
         ((low, high),) = self._connection.execute(query, binary=True).fetchall()
         if low is None:
             return None
+
         is_integral = pa.types.is_integer(kind) or pa.types.is_date(kind)
         return ColumnRange(
             column.sql, low=Decimal(low), high=Decimal(high), to_sql=to_sql.format, is_integral=is_integral
@@ -216,7 +224,9 @@ def _item_candidates(declared: str) -> list[pa.DataType]:
     numeric = _NUMERIC.fullmatch(declared)
     if numeric is None:
         return _TYPES.get(declared, [])
-    declared_scale = int(numeric["scale"])  # It may be negative, or exceed the precision.
+
+    # The declared scale may be negative, or exceed the precision.
+    declared_scale = int(numeric["scale"])
     scale = max(declared_scale, 0)
     precision = scale + max(int(numeric["precision"]) - declared_scale, 0)
     if decimal := decimal_with(precision, scale):

@@ -98,7 +98,9 @@ def plan_splits(
     for column in columns:
         if column.problem:  # Why the column cannot be read.
             raise SpecError(f"input: {source.describe(column, column.problem)}")
-    ranges = [ALWAYS]  # Each range is an SQL condition, and this one selects all rows.
+
+    # Each range is an SQL condition, and this one selects all rows.
+    ranges = [ALWAYS]
     if partition_on is not None:
         ranges = source.ranges(partition_on, tasks)
     schema = bytes(schema_of(columns).serialize())

@@ -42,7 +42,8 @@ class SourceColumn(NamedTuple):
 
     @property
     def sql(self) -> str:
-        return f"source.{quoted(self.name)}"  # SQLite would read an unknown, unqualified name as a string.
+        # SQLite would read an unknown, unqualified name as a string.
+        return f"source.{quoted(self.name)}"
 
 
 class FetchedRows(NamedTuple):
@@ -131,6 +132,7 @@ class DatabaseSource:
         """Give each column the first candidate type that fits the sample. If none fits, set its `problem`."""
         if not columns:
             return {}
+
         remaining = {column.name: list(self.candidates(column.declared)) for column in columns}
         problems: dict[str, str] = {}
         for fetched in self.sample(columns):
@@ -142,6 +144,7 @@ class DatabaseSource:
                         remaining[column.name].remove(kind)
                         if kind == column.kind:
                             problems[column.name] = str(error)
+
         typed_columns = {}
         for column in columns:
             if kinds := remaining[column.name]:

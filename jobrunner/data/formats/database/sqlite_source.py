@@ -92,7 +92,8 @@ class _SqliteSource(DatabaseSource):
     def candidates(self, declared: str) -> Sequence[pa.DataType]:
         first_word = re.split(r"\W", declared)[0]
         kinds = [*_decimal_type(declared), *_TYPES_BY_NAME.get(first_word, []), *_affinity(declared), *_STORAGE_TYPES]
-        if first_word in ("DECIMAL", "NUMERIC"):  # SQLite stores 2.0 as an integer, and the next value may be 2.5.
+        # SQLite stores 2.0 as an integer, and the next value may be 2.5.
+        if first_word in ("DECIMAL", "NUMERIC"):
             kinds.insert(len(_decimal_type(declared)), pa.float64())
         return list(dict.fromkeys(kinds))
 
@@ -125,11 +126,15 @@ class _SqliteSource(DatabaseSource):
         kind = column.kind
         operand = column.sql
         is_time = pa.types.is_temporal(kind)
-        if not is_time and _affinity(column.declared) == [pa.string()]:  # Text does not sort numerically.
+        # Text does not sort numerically.
+        if not is_time and _affinity(column.declared) == [pa.string()]:
             operand = f"CAST({operand} AS REAL)"
-        to_number = "{}"  # SQL templates from a value to a number and back. For times, the number is in seconds.
+
+        # SQL templates from a value to a number and back. For times, the number is in seconds.
+        to_number = "{}"
         to_sql = _AS_NUMBER_SQL
-        is_comparable_sql = f"{operand} > -9e999 AND {operand} < 9e999"  # 9e999 is infinity. Text sorts above it.
+        # 9e999 is infinity. Text sorts above it.
+        is_comparable_sql = f"{operand} > -9e999 AND {operand} < 9e999"
         if is_time:
             to_number = "strftime('%s', substr({}, 1, 19))"
             to_sql = "datetime({}, 'unixepoch')"
@@ -137,11 +142,13 @@ class _SqliteSource(DatabaseSource):
         if pa.types.is_time(kind):
             to_number = "strftime('%s', substr({}, 1, 8))"
             to_sql = "time({}, 'unixepoch')"
+
         bounds = [to_number.format(f"{end}({operand})") for end in ("min", "max")]
         query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_comparable_sql}"
         ((low, high),) = self._connection.execute(query).fetchall()
         if low is None or high is None:
             return None
+
         is_integral = is_time or pa.types.is_integer(kind)
         return ColumnRange(operand, low=Decimal(low), high=Decimal(high), to_sql=to_sql.format, is_integral=is_integral)
 
@@ -199,7 +206,8 @@ def _fetched_rows(rows: list[tuple[object, ...]], count: int) -> FetchedRows:
 
 def _is_all_null(fetched: FetchedRows, column: int) -> bool:
     try:
-        fetched.columns[column](pa.null())  # Converts the column to the type null, which only nulls fit.
+        # Convert the column to the type null, which only nulls fit.
+        fetched.columns[column](pa.null())
     except InexactValueError:
         return False
     return True
@@ -223,6 +231,7 @@ def _exact_column(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
         return pa.nulls(len(values), data_type)
     if not classes <= _classes_of(data_type):
         raise ColumnTypeError("a value has another class")
+
     if data_type in _STORAGE_TYPES:
         return column_of(values, data_type)
     if pa.types.is_duration(data_type):
@@ -231,11 +240,15 @@ def _exact_column(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
         if not set(values) <= {0, 1, None}:
             raise ColumnTypeError("a value is neither 0 nor 1")
         return column_of(values, pa.int64()).cast(data_type)
+
     strings = text_column([None if value is None else str(value) for value in values])
     if data_type == pa.json_():
         return pa.ExtensionArray.from_storage(data_type, strings)
-    if pa.types.is_date(data_type):  # A plain cast rejects surrounding spaces, which would break SQL comparisons.
+
+    # A plain cast rejects surrounding spaces, which would break SQL comparisons.
+    if pa.types.is_date(data_type):
         return strings.cast(data_type)
+
     parsed = text_types.parse_texts(strings, data_type)
     if parsed.null_count > strings.null_count:
         raise ColumnTypeError("a text is empty")

@@ -56,7 +56,9 @@ def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str
     for entry, files, is_restore in map_urls(lambda version: _summarize(log, version, url_of), versions, urls=[log]):
         if not is_restore:
             commits.append((entry, files))
-        while is_restore and files:  # Drop earlier commits until the restore's file changes are accounted for.
+
+        # Drop earlier commits until the restore's file changes are accounted for.
+        while is_restore and files:
             if not commits:
                 raise BrokenHistoryError(f"was rolled back by {entry.name}")
             _, undone_files = commits.pop()
@@ -83,7 +85,8 @@ def _summarize(log: str, version: int, url_of: Callable[[str], str]) -> tuple[Hi
     if "REPLACE TABLE" in operation or operation == "CLONE":
         raise BrokenHistoryError(f"was replaced by {name}")
     has_vectors = any(action.deletion_vector for action in added.values())
-    new_files = sorted(added.keys() - removed)  # A file that gets a deletion vector is removed and added again.
+    # A file that gets a deletion vector is removed and added again.
+    new_files = sorted(added.keys() - removed)
     entry = HistoryEntry(version=version, name=name, added=new_files, removes_rows=bool(removed) or has_vectors)
     files = filter(None, (action.add or action.remove for action in actions))
     return entry, {(url_of(file.path), file.deletion_vector) for file in files}, operation == "RESTORE"

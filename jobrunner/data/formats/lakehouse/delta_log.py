@@ -166,10 +166,12 @@ class DeltaLog(LakehouseTable):
 
     def state_after(self, error: Exception) -> TransactionState:
         if is_local(self.address.name):
-            return TransactionState.ENDED  # It may have been applied, but cannot be applied later.
+            # The commit may have been applied, but cannot be applied later.
+            return TransactionState.ENDED
         if isinstance(error, RequestDenied):
             return TransactionState.REJECTED
-        return TransactionState.OPEN  # A request may still be in flight.
+        # A request may still be in flight.
+        return TransactionState.OPEN
 
 
 class _DeltaSnapshot(TableSnapshot):
@@ -211,7 +213,8 @@ class _DeltaSnapshot(TableSnapshot):
             vectors = self._request(self._deletion_vectors)
         root = unquote(self._table.table_uri).rstrip("/")
         files = [self._scan_file(action, vectors, root) for action in actions]
-        declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
+        # In Arrow's schema, a VARIANT is a struct.
+        declared = json.loads(self._table.schema().to_json())["fields"]
         variants = [field["name"] for field in declared if _has_variant(field["type"])]
         return make_scan([map_fields(field, self._annotate_field) for field in self._schema], files, variants)
 
@@ -304,7 +307,8 @@ class _DeltaSnapshot(TableSnapshot):
             self._refuse("uses column mapping")
 
     def compacted_schema(self) -> pa.Schema:
-        self._check_features()  # Constraints need no check, because existing rows already satisfy them.
+        # Constraints need no check, because existing rows already satisfy them.
+        self._check_features()
         schema = with_only_ids(self._schema)  # Drops all metadata except field ids.
         for field in map(schema.field, self._partition_names):
             if not pa.types.is_integer(field.type) and field.type not in (pa.string(), pa.date32()):
@@ -330,6 +334,7 @@ class _DeltaSnapshot(TableSnapshot):
         for path, field in walk(list(self._schema)):
             for key in _COLUMN_RULES.keys() & (field.metadata or {}).keys():
                 self._refuse(f"has {_COLUMN_RULES[key]} in column {path}")
+
         if mode in FILE_REMOVING_MODES and self._is_enabled("delta.appendOnly"):
             raise SpecError(f'{self._address} has delta.appendOnly, so mode= must be "append", not "{mode}"')
         if mode == "merge" and self._is_enabled("delta.enableChangeDataFeed"):
@@ -339,6 +344,7 @@ class _DeltaSnapshot(TableSnapshot):
             )
         if mode == "overwrite":
             self._check_removable(self._live_files())
+
         partition = tuple(map(PartitionField, self._partition_names))
         statistics_columns = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
         top_level_names = [name.partition(".")[0].strip("` ") for name in statistics_columns if name]
@@ -366,13 +372,16 @@ class _DeltaSnapshot(TableSnapshot):
         outcome_version = self._transaction_version(job)
         if outcome_version is None:
             return None
-        _sync_log(self.location, self.version)  # The writer of the commit may have died before syncing it.
+
+        # The writer of the commit may have died before syncing it.
+        _sync_log(self.location, self.version)
         return JobOutcome.COMMITTED if outcome_version else JobOutcome.ABORTED
 
     def version_of(self, name: str) -> int | None:
         version = self._transaction_version(VERSION_PREFIX + name)
         if version is not None:
-            _sync_log(self.location, self.version)  # The writer of the commit may have died before syncing it.
+            # The writer of the commit may have died before syncing it.
+            _sync_log(self.location, self.version)
         return version
 
     def version_committed_by(self, job: JobId) -> int | None:
@@ -465,12 +474,14 @@ class _DeltaSnapshot(TableSnapshot):
             removed = [action for action in self._live_files() if action["partition"] in partitions]
         elif urls := set(change.removed):
             removed = [action for action in self._live_files() if self._url_of(action["path"]) in urls]
+
         self._check_removable(removed)
         if paths := [action["path"] for action in removed if action["has_deletions"]]:
             raise SpecError(
                 f"{self._address} has a deletion vector for {paths[0]}, so deltalake cannot remove that file alone: "
                 f"{REWRITE_FIX}"
             )
+
         now_ms = time.time_ns() // 1_000_000
         return [
             RemoveAction(
@@ -553,7 +564,8 @@ def _sync_log(location: str, version: int) -> None:
     """Make a local commit durable, which deltalake does not do."""
     if is_local(location):
         log = os.path.join(location, LOG)
-        files = RealFileSystem(waits=False)  # If no file descriptor is free, raise instead of waiting for one.
+        # If no file descriptor is free, raise instead of waiting for one.
+        files = RealFileSystem(waits=False)
         with suppress(FileNotFoundError), open(os.path.join(log, f"{version:020d}.json"), "rb") as file:
             os.fsync(file.fileno())
         files.sync_dir(log)
@@ -578,7 +590,8 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
         except Exception as error:
             text = describe_error(error)
             failures.append(text)
-            if options and _WRONG_REGION_ERROR.search(text):  # There may be new credentials, or another region.
+            # There may be new credentials, or another region.
+            if options and _WRONG_REGION_ERROR.search(text):
                 filesystem, path = open_filesystem(url)
                 filesystem.access.reload()
                 filesystem.access.find_region(bucket=path.partition("/")[0])

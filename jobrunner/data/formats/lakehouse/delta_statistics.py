@@ -41,10 +41,12 @@ def encode_statistics(footer: pq.FileMetaData) -> str:
         if not all(chunk is not None and chunk.has_null_count for chunk in chunks):
             continue
         _set_nested(stats, ("nullCount", *path), sum(chunk.null_count for chunk in chunks))
-        if pa.types.is_floating(data_type) and path[0] in nan_columns:  # Engines disagree on the order of NaN.
+        # Engines disagree on the order of NaN.
+        if pa.types.is_floating(data_type) and path[0] in nan_columns:
             continue
         chunks = [chunk for chunk in chunks if chunk.num_values]
-        if chunks and all(chunk.has_min_max for chunk in chunks):  # Parquet omits the bounds of very long strings.
+        # Parquet omits the bounds of very long strings.
+        if chunks and all(chunk.has_min_max for chunk in chunks):
             low = min(_sortable(chunk.min_raw, data_type) for chunk in chunks)
             high = max(_sortable(chunk.max_raw, data_type) for chunk in chunks)
             _set_nested(stats, ("minValues", *path), _encode_bound(low, data_type, is_upper=False))
@@ -93,7 +95,8 @@ def _encode_bound(value: Any, data_type: pa.DataType, *, is_upper: bool) -> obje
             return date.fromordinal(_EPOCH.toordinal() + value)
         if pa.types.is_timestamp(data_type):
             return _time_bound(value, data_type, is_upper=is_upper)
-    except (ValueError, OverflowError):  # Engines disagree on the format of years outside 1 to 9999.
+    except (ValueError, OverflowError):
+        # Engines disagree on the format of years outside 1 to 9999.
         return None
     return None
 

@@ -151,7 +151,8 @@ def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLay
         reason = missing_column(current, schema)
     elif target.schema_mode == "merge":
         schema = _extend_schema(schema, written.schema)
-        if target.layout is not None:  # A column that another writer has dropped must not come back.
+        # A column that another writer has dropped must not come back.
+        if target.layout is not None:
             reason = schema_mismatch(list(target.layout.schema), list(current.schema))
     reason = reason or schema_mismatch(list(written.schema), list(schema))
     is_changed = not schema.equals(current.schema, check_metadata=True)

@@ -83,9 +83,11 @@ def _widen_bound(bound: Any, data_type: pa.DataType, *, sign: int) -> Bound:
         if sign < 0:
             return bytes(bound)
         return _TRUNCATION_SUFFIX.sub(b"", bound) + _AFTER_ALL_TEXT
-    if pa.types.is_floating(data_type):  # The bound may have been written as a float32, before the column was widened.
+    # The bound may have been written as a float32, before the column was widened.
+    if pa.types.is_floating(data_type):
         return float(bound + sign * (abs(bound) * _FLOAT32_RELATIVE_ERROR + _FLOAT32_ABSOLUTE_ERROR))
-    if pa.types.is_decimal(data_type):  # The writer may have rounded the bound to a float.
+    # The writer may have rounded the bound to a float.
+    if pa.types.is_decimal(data_type):
         if abs(bound) >= _EXACT_IN_FLOAT_MAX:
             return None
         return checked_bound(bound + sign, data_type)
@@ -124,16 +126,19 @@ def _decode_bound(data: bytes | None, data_type: pa.DataType, *, sign: int) -> B
     """Decode Iceberg's single-value serialization. A value keeps its width when its column is promoted."""
     if data is None:
         return None
-    if data_type in _TEXT_TYPES:  # Writers increment an upper bound when they truncate it, so it remains valid.
+    # Writers increment an upper bound when they truncate it, so it remains valid.
+    if data_type in _TEXT_TYPES:
         return data
     if pa.types.is_decimal(data_type):
         return checked_bound(int.from_bytes(data, "big", signed=True), data_type)
     if data_type == pa.bool_():
         return int(any(data))
+
     if len(data) not in (4, 8):
         return None
     if pa.types.is_floating(data_type):
         return float(struct.unpack({4: "<f", 8: "<d"}[len(data)], data)[0])
+
     number = int.from_bytes(data, "little", signed=True)
     if pa.types.is_integer(data_type):
         return checked_bound(number, data_type)

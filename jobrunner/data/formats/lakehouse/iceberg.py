@@ -132,6 +132,7 @@ def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:
         return canonical_url(catalog.__fspath__())
     if hasattr(catalog, "load_table") and hasattr(catalog, "properties"):  # A pyiceberg Catalog.
         catalog = {**catalog.properties, "name": catalog.name}
+
     if isinstance(catalog, str):
         properties = {"uri": catalog}
     else:
@@ -139,12 +140,14 @@ def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:
     if not (isinstance(properties, Mapping) and all(type(text) is str for pair in properties.items() for text in pair)):
         kind = type(catalog).__name__
         raise SpecError(f"catalog= must be a name, a URI, a directory or a dict of strings, not this {kind}")
+
     for name, value in properties.items():
         if _SECRET.search(name) or shown_url(value) != value:
             raise SpecError(
                 f"catalog: {name} may hold a secret, which would be stored with the job; configure the catalog in "
                 ".pyiceberg.yaml or with PYICEBERG_CATALOG__NAME__... on every host, and pass its name"
             )
+
     if isinstance(catalog, str):
         return catalog
     return dict(properties)

@@ -126,6 +126,7 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
             catalog = name
         else:
             catalog = f"./{DEFAULT_WAREHOUSE}"
+
     if not isinstance(catalog, str):
         properties = {"name": name, **catalog}
     elif not is_local(catalog):
@@ -182,13 +183,15 @@ class IcebergCatalog(LakehouseTable):
         host_config = trusted_config().get_catalog_config(name) or {}
         configured = host_config.get("uri")
         if configured and not self.address.catalog_file and properties.get("uri", configured) != configured:
-            raise SpecError(  # pyiceberg would send the configured credentials to the other URI.
+            # pyiceberg would send the configured credentials to the other URI.
+            raise SpecError(
                 f"the catalog {name} is at {shown_url(str(configured))} in this host's pyiceberg configuration, not at "
                 f"{properties['uri']}: use another name"
             )
         properties["py-io-impl"] = f"{StorageFileIO.__module__}.{StorageFileIO.__name__}"
         catalog = force_storage_io(load_catalog(name, **properties))
-        weakref.finalize(self, catalog.close)  # A database allows few connections, and each retry opens one.
+        # A database allows few connections, and each retry opens one.
+        weakref.finalize(self, catalog.close)
         return catalog
 
     def _has_catalog(self) -> bool:
@@ -229,13 +232,17 @@ class IcebergCatalog(LakehouseTable):
     def new_location(self) -> str:
         namespace, _, name = self.address.name.rpartition(".")
         if self._has_catalog() and self._has_namespace(namespace):
-            schema = Schema(NestedField(1, "a", LongType()))  # Any schema will do: the transaction is never committed.
+            # Any schema will do: the transaction is never committed.
+            schema = Schema(NestedField(1, "a", LongType()))
             staged = self._send_read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
-            _check_data_path(self.address, staged.table_metadata)  # The catalog may give properties to new tables.
+            # The catalog may give properties to new tables.
+            _check_data_path(self.address, staged.table_metadata)
             return canonical_url(url_of(staged.table_metadata.location))
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
-        if "." in namespace:  # pyiceberg would create the namespace, but not a table in it.
+
+        # pyiceberg would create the namespace, but not a table in it.
+        if "." in namespace:
             raise SpecError(f"a table in a SQL catalog must be named namespace.table, not {self.address.name!r}")
         warehouse = url_of(self.address.catalog["warehouse"]).rstrip("/")
         return canonical_url(f"{warehouse}/{namespace}/{name}")
@@ -281,7 +288,8 @@ class IcebergCatalog(LakehouseTable):
 
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
-            return TransactionState.ENDED  # A failed SQLite transaction can no longer take effect.
+            # A failed SQLite transaction can no longer take effect.
+            return TransactionState.ENDED
         if isinstance(error, REJECTIONS):
             return TransactionState.REJECTED
         return TransactionState.OPEN  # The request may still take effect.
@@ -299,7 +307,8 @@ def _snapshot_updates(
     snapshot = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
     version = snapshot.snapshot_id
     head = update.SetSnapshotRefUpdate(snapshot_id=version, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
-    if branch := metadata.refs.get(MAIN_BRANCH):  # Copy the retention settings, which the update would reset.
+    # Copy the retention settings, which the update would reset.
+    if branch := metadata.refs.get(MAIN_BRANCH):
         retention = ("min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms")
         head = head.model_copy(update={name: getattr(branch, name) for name in retention})
     versions = {VERSION_PREFIX + name: str(number) for name, number in change.versions.items()}
@@ -386,6 +395,7 @@ class _IcebergSnapshot(TableSnapshot):
             if file.file_format == manifest.FileFormat.PUFFIN:
                 puffin_paths.add(file.file_path)
                 continue
+
             unsupported = ""
             if file.content == manifest.DataFileContent.EQUALITY_DELETES:
                 unsupported = "equality deletes"
@@ -397,6 +407,7 @@ class _IcebergSnapshot(TableSnapshot):
                     "engine, and remove its dangling delete files"
                 )
             index.add_delete_file(entry, _partition_key(file))
+
         # A file may still hold a superseded vector. The current vector deletes more rows, so it sorts last.
         vectors = chain.from_iterable(map_urls(_read_vectors, sorted(puffin_paths), urls=[self.location]))
         return index, {path: packed for _, path, packed in sorted(vectors)}
@@ -451,6 +462,7 @@ class _IcebergSnapshot(TableSnapshot):
         if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:
             kind = "encrypted" if file.key_metadata else file.file_format.name
             raise SpecError(f"{self._address} has the {kind} file {file.file_path}; jobrunner reads only plain Parquet")
+
         # Files that were imported from Hive lack their partition columns.
         columns = {field.field_id: field.name for field in schema.fields}
         constants = {
@@ -458,6 +470,7 @@ class _IcebergSnapshot(TableSnapshot):
             for number, field in enumerate(self._table.specs()[file.spec_id].fields)
             if isinstance(field.transform, IdentityTransform) and field.source_id in columns
         }
+
         for name in constants:
             # See findings/iceberg_doubles_read_as_floats.sh. Only tables with a name mapping have imported files.
             if isinstance(schema.find_type(name), DoubleType) and self._table.name_mapping() is not None:
@@ -465,6 +478,7 @@ class _IcebergSnapshot(TableSnapshot):
                     f"{self._address} may have imported files that lack its partition column {name}, a double, whose "
                     "values pyiceberg rounds to 32 bits: in Spark, drop that partition field and rewrite all data files"
                 )
+
         return ScanFile(
             url=url_of(file.file_path),
             bytes=file.file_size_in_bytes,
@@ -483,10 +497,12 @@ class _IcebergSnapshot(TableSnapshot):
 
     def layout(self, mode: Mode) -> TableLayout:
         table = self._table
-        check_no_plugin(self._address, table.properties)  # Refuses a table that names Python code to import.
-        if table.format_version != 2:  # Version 1 has no sequence numbers to reject a late commit after a rollback.
+        check_no_plugin(self._address, table.properties)
+        # Version 1 has no sequence numbers to reject a late commit after a rollback.
+        if table.format_version != 2:
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
         _check_data_path(self._address, table.metadata)
+
         columns = {field.field_id: field.name for field in table.schema().fields}
         partition = []
         for field in table.spec().fields:
@@ -496,8 +512,10 @@ class _IcebergSnapshot(TableSnapshot):
                     source = "a nested or dropped column"
                 raise SpecError(f"{self._address} is partitioned by {source} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
+
         if mode in FILE_REMOVING_MODES and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
+
         return TableLayout(
             encoded_schema=encode_schema(with_only_ids(table.schema().as_arrow())),
             partition=tuple(partition),
@@ -529,6 +547,7 @@ class _IcebergSnapshot(TableSnapshot):
                     f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
                     "pyiceberg cannot remove: rewrite those files with another engine first"
                 )
+
             # See findings/iceberg_doubles_read_as_floats.sh. A merge rewrites the manifest entries of kept files.
             is_double = isinstance(table.schema().find_type(field.source_id), DoubleType)
             if mode == "merge" and is_double and isinstance(field.transform, IdentityTransform):
@@ -536,6 +555,7 @@ class _IcebergSnapshot(TableSnapshot):
                     f"{self._address} has files that are partitioned by a double ({field.name}), whose values "
                     f"pyiceberg would round to 32 bits: {REWRITE_FIX}"
                 )
+
         if mode == "overwrite_partitions" and earlier_specs:
             raise SpecError(
                 f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
@@ -594,7 +614,8 @@ class _IcebergSnapshot(TableSnapshot):
         """Delete the metadata files of the job's commit attempts, except for the attempt that took effect."""
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
         applied = {summary[_TRANSACTION_KEY] for summary in summaries if summary[_JOB_KEY] == job}
-        if not applied:  # The job has no mark yet, or its snapshot expired and later snapshots use its manifests.
+        # The job has no mark yet, or its snapshot expired and later snapshots use its manifests.
+        if not applied:
             return
         unapplied = set(map(str, transactions)) - applied
         if not unapplied:

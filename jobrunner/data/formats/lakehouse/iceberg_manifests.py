@@ -37,7 +37,8 @@ def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
             return False
         is_float = isinstance(schema.find_type(field.source_id), DoubleType | FloatType)
         if is_float and isinstance(field.transform, IdentityTransform):
-            return False  # pyiceberg rounds doubles to 32 bits. See findings/iceberg_doubles_read_as_floats.sh.
+            # pyiceberg rounds doubles to 32 bits. See findings/iceberg_doubles_read_as_floats.sh.
+            return False
     return True
 
 
@@ -84,11 +85,13 @@ class IcebergSnapshotWriter:
         """Return the parent's manifests. Rewrite those that list removed files, and merge many small manifests."""
         parent_manifests = self._parent.manifests(self._io) if self._parent else []
         live = [file for file in parent_manifests if file.has_added_files() or file.has_existing_files()]
+
         settings = self._metadata.properties
         may_merge = property_as_bool(settings, TableProperties.MANIFEST_MERGE_ENABLED, True)
         count_min = max(2, int(settings.get(TableProperties.MANIFEST_MIN_MERGE_COUNT, _MERGED_COUNT_MIN)))
         bytes_max = int(settings.get(TableProperties.MANIFEST_TARGET_SIZE_BYTES, _MERGED_BYTES))
         packer = ListPacker[ManifestFile](target_weight=bytes_max, lookback=1, largest_bin_first=False)
+
         replaced = set(self._changed_manifests)
         rewritten = []
         for spec_id in self._metadata.specs():
@@ -98,9 +101,11 @@ class IcebergSnapshotWriter:
             small = [file for file in spec_manifests if file.manifest_length < bytes_max // 2]
             if may_merge and len(small) >= count_min and is_rewritable(self._metadata, spec_id):
                 replaced.update(small)
+
             to_rewrite = [file for file in spec_manifests if file in replaced]
             for group in packer.pack(to_rewrite, lambda file: file.manifest_length):
                 rewritten.append(self._write_manifest(spec_id, old=group))
+
         return rewritten + [manifest_file for manifest_file in live if manifest_file not in replaced]
 
     def _write_manifest(

@@ -74,7 +74,8 @@ def _is_catalog(path: str) -> bool:
     try:
         with contextlib.closing(sqlite3.connect(uri, uri=True)) as database:
             names = [name for (name,) in database.execute("select name from sqlite_master where type = 'table'")]
-    except sqlite3.OperationalError:  # The file is locked or unreadable. pyiceberg will wait or report the error.
+    except sqlite3.OperationalError:
+        # The file is locked or unreadable. pyiceberg will wait or report the error.
         return True
     except sqlite3.DatabaseError:
         return False

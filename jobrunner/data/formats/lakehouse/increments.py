@@ -56,14 +56,17 @@ def scan_appended(
         return {file.url: file for file in load_snapshot(address, version).scan().files_for_schema_of(latest)}
 
     known_files = {file.url: file for file in latest.files}
-    for entry in reversed(history):  # Newest first: a later version often lists the files of earlier commits too.
+    # Newest first: a later version often lists the files of earlier commits too.
+    for entry in reversed(history):
         if not all(url in known_files for url in entry.added):
             known_files = files_at(entry.version) | known_files
+
     appended = dict[str, int]()  # The files to read, each with the version that added it.
     for number, entry in enumerate(history):
         appended |= dict.fromkeys(entry.added, entry.version)
         if not (entry.removes_rows and appended):
             continue
+
         before = files_at(history[number - 1].version)
         after = files_at(entry.version)
         changed = {url for url in before if after.get(url) != before[url]}
@@ -72,8 +75,10 @@ def scan_appended(
             possible_copies = changed.difference(appended, files_at(appended[compacted[0].url]))
             if any(before[url].may_share_partition(file) for url in possible_copies for file in compacted):
                 raise BrokenHistoryError(f"was compacted before {entry.name} deleted rows")
+
         known_files |= after
         appended = {url: version for url, version in appended.items() if url in after or url not in before}
+
     urls = sorted(appended)
     for url, is_stored in zip(urls, map_urls(exists, urls, urls=[snapshot.location]), strict=True):
         if not is_stored:

@@ -53,7 +53,9 @@ def ordered_bytes(bound: int | bytes) -> bytes:
     """Convert a bound of `value_ranges.py` to bytes that keep its order. Long values may become equal."""
     if isinstance(bound, bytes):
         return bound[:_BOUND_BYTES_MAX]
-    return (bound + (1 << 127)).to_bytes(16)  # The offset makes every signed 128-bit integer non-negative.
+
+    # The offset makes every signed 128-bit integer non-negative.
+    return (bound + (1 << 127)).to_bytes(16)
 
 
 def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:

@@ -74,12 +74,15 @@ class _PlannedTableSink(DataSink):
 
     def known_columns(self) -> KnownColumns | None:
         target = self.format.target
-        layout = target.layout  # The table's columns and partitioning. None if they come from the job's rows.
-        if target.rows is None:  # The schema of the rows is not known in advance.
+        layout = target.layout
+        if target.rows is None:
+            # The schema of the rows is not known in advance.
             if layout is None or target.schema_mode != "merge":
                 return None
             return known_columns.KnownColumns(layout.schema, can_grow=True, checked=self.format.checked_columns)
-        if layout is not None and layout.table_id and target.schema_mode is None:  # Only an existing table has an id.
+
+        # Only an existing table has an id.
+        if layout is not None and layout.table_id and target.schema_mode is None:
             return known_columns.KnownColumns(target.rows, can_grow=False, checked=self.format.checked_columns)
         fix = "schema= must have all new fields, and none can be added to the values of a map"
         return known_columns.KnownColumns(target.rows, can_grow=False, fix=fix, checked=self.format.checked_columns)

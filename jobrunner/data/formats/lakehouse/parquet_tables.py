@@ -66,7 +66,8 @@ class ParquetTableSource(TableSource):
 def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: SnapshotScan) -> None:
     tiny_files = {file.url for file in scan.files if file.bytes < _TINY_FILE_BYTES}
     if len(tiny_files) > _EXCESS_FILES_MAX:
-        with suppress(SpecError, ValueError):  # jobrunner cannot compact every table that it can read.
+        # jobrunner cannot compact every table that it can read.
+        with suppress(SpecError, ValueError):
             snapshot.compacted_schema()  # Raises if the table cannot be compacted.
             partitions = [partition for url, partition in snapshot.compactable_files().items() if url in tiny_files]
             if len(partitions) - len(set(partitions)) > _EXCESS_FILES_MAX:

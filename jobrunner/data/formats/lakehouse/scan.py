@@ -204,7 +204,8 @@ def plan_splits(
     group_bytes = 0
     for file in scan.files:
         added_bytes = file.bytes
-        if tasks:  # Add the file if half of it fits, to avoid leaving it for an extra task.
+        # Add the file if half of it fits, to avoid leaving it for an extra task.
+        if tasks:
             added_bytes //= 2
         if group and group_bytes + added_bytes > split_bytes:
             yield split(group)
@@ -249,7 +250,8 @@ def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
                 raise
             except (pa.ArrowException, ValueError, OSError) as error:
                 if isinstance(error, OSError) and error.errno is not None:
-                    raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
+                    # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
+                    raise
                 raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
 
 
@@ -275,11 +277,13 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
         footer = source.metadata
         if file.records not in (0, footer.num_rows):
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
+
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
         rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
         encoded = [names[name] for name in hints.encoded if name in names]  # These may stay dictionary-encoded.
         reader = RowGroupReader(stream, source, list(names.values()), encoded)
+
         for row, batch in _batches(reader, source, rows_by_group):
             columns = []
             for field, kind in zip(fields, schema.types, strict=True):
@@ -308,7 +312,7 @@ def _batches(
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     starts = [0, *accumulate(_row_counts(source))]
-    calendar = ParquetCalendar(source)  # Converts dates that were written in Java's legacy calendar.
+    calendar = ParquetCalendar(source)
     reader.prefetch(rows_by_group)
     for group, rows in rows_by_group.items():
         row = starts[group] + rows.start
@@ -348,7 +352,8 @@ def _prune_row_groups(
 
 
 def _open(source: str | InputFile) -> Any:
-    return io.BufferedReader(open_input(source))  # Arrow does not continue after a short read.
+    # Arrow does not continue after a short read.
+    return io.BufferedReader(open_input(source))
 
 
 def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:

@@ -103,6 +103,7 @@ def schema_mismatch(
     if extra := [name for name in written_by_name if name not in table_names]:
         problem = f"it has no column {prefix + extra[0]!r}"
         return f"{problem}; {new_column_fix}" if new_column_fix else problem
+
     for field in table:
         path = prefix + field.name
         stored = written_by_name.get(field.name)
@@ -110,11 +111,13 @@ def schema_mismatch(
             return f"its column {path!r} must not be null"
         if stored is None:
             continue
+
         is_leaf = not field.type.num_fields
         if stored.type.id != field.type.id or (is_leaf and stored.type != field.type):
             return f"its column {path!r} has the type {field.type}, not {stored.type}"
         if field_id(stored) != field_id(field):
             return f"its column {path!r} has another field id"
+
         nested_reason = schema_mismatch(
             children(stored.type), children(field.type), f"{path}.", new_column_fix=new_column_fix
         )

@@ -56,7 +56,8 @@ class ScannedTable:
         candidates.sort(key=lambda file: file.bytes, reverse=True)
         pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filter)
         files = [pruned_files.get(file.url, file) for file in files]
-        return [file for file in files if file.groups != ()]  # () means that every row group is ruled out.
+        # () means that every row group is ruled out.
+        return [file for file in files if file.groups != ()]
 
     def _file_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
         ranges = self._recorded_ranges(name, data_type)
@@ -109,7 +110,8 @@ class ScannedTable:
         fields = [field for field in self.scan.stored_schema if field.name in names]
         try:
             return list(snapshots.stored_names(file, fields, footer.source.schema_arrow).values())
-        except ValueError:  # The task that reads the file reports the error.
+        except ValueError:
+            # The task that reads the file reports the error.
             return []
 
     def estimate_work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
@@ -164,7 +166,7 @@ def _splits(
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
         cuts_groups = tasks > 0  # Whether several tasks may share a row group.
-        if not tasks and files and scan_tasks is not None:  # The planner's rule for the number of tasks.
+        if not tasks and files and scan_tasks is not None:
             work = table.estimate_work(files, columns)
             tasks = scan_tasks(sum(file.bytes for file in files), work)
             cuts_groups = tasks > work.groups

@@ -82,20 +82,25 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
         if target.layout:
             state = "has no partitions"
         raise SpecError(f'cannot use mode="overwrite_partitions", because {target.address} {state}; use "overwrite"')
+
     row_schema = declared or derived
     if row_schema is None:
         return target
+
     layout = target.layout
     # Columns that have only None become strings. With schema_mode="merge", they are left out until they have a value.
     if declared is None and target.schema_mode != "merge":
         null_columns = {field.name for field in conversion_schema(target, row_schema) if pa.types.is_null(field.type)}
         fields = [field.with_type(pa.string()) if field.name in null_columns else field for field in row_schema]
         row_schema = pa.schema(fields)
+
     if layout is None or target.schema_mode:
         layout = _evolved_layout(target, row_schema)
     if declared is not None and target.layout is not None and target.schema_mode != "overwrite":
         _check_declared(target, declared, layout)
-    if target.schema_mode:  # Keep the old layout, and record the schema to which tasks convert their rows.
+
+    # Keep the old layout, and record the schema to which tasks convert their rows.
+    if target.schema_mode:
         return replace(target, encoded_rows=encode_schema(conversion_schema(target, row_schema)))
     return replace(target, layout=layout)
 
@@ -223,7 +228,8 @@ def _has_nan(column: pa.Array) -> bool:
 def _convert_column(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
     column = batch.column(field.name)
     batch_field = batch.schema.field(field.name)
-    if len(list(walk([batch_field]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
+    # The table omits struct fields that have only None.
+    if len(list(walk([batch_field]))) > len(list(walk([field]))):
         (typed,) = drop_untyped([map_fields(batch_field, lambda inner: inner.with_nullable(True))])
         column = column.cast(typed.type)
     with as_bad_output():
@@ -234,7 +240,8 @@ def partition_values(batch: pa.RecordBatch, target: LakehouseTarget) -> list[pa.
     """Return the values of Iceberg's partition fields for each row. Raises BadOutput."""
     arrays = []
     for field in target.partition:
-        if field.column not in batch.schema.names:  # A later batch may have it. If none does, the commit fails.
+        # A later batch may have a missing column. If none does, the commit fails.
+        if field.column not in batch.schema.names:
             arrays.append(pa.nulls(len(batch)))
             continue
         source = with_stored_types(pa.schema([batch.schema.field(field.column)]), target.address.sink)
@@ -284,7 +291,9 @@ def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayo
     """Return the layout of a job's files, given the column types (JSON) that attempts reported. Raises SpecError."""
     if target.layout is not None and target.schema_mode is None:
         return target.layout
-    if target.rows is not None:  # The schema of the rows was known in advance.
+
+    if target.rows is not None:
+        # The schema of the rows was known in advance.
         return _evolved_layout(target, target.rows)
     row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]  # Row schemas are JSON objects.
     types = max(row_types, key=len, default=None)
@@ -314,12 +323,14 @@ def inspect_file(
         raise CorruptData(
             f"{shown_url(url)} is not the file of {size} bytes and {records} rows that was written", url=url
         )
+
     omitted = []
     if not address.sink.keeps_partition_columns:
         omitted = [field.column for field in layout.partition]
     expected = [field for field in schema if field.name not in omitted]
     if reason := schema_mismatch(list(with_only_ids(footer.schema)), expected):
         raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
+
     values = [
         typed_value(text, str(_result_type(schema.field(field.column).type, field.transform)))
         for text, field in zip(path_columns(path).values(), layout.partition, strict=True)

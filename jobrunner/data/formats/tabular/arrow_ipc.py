@@ -160,25 +160,32 @@ class ArrowReader(ColumnarReader):
             if self._range.start:
                 return
             self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
-            if self._stream.read() != _END_OF_STREAM:  # pyarrow would silently accept a truncated stream.
+            # pyarrow would silently accept a truncated stream.
+            if self._stream.read() != _END_OF_STREAM:
                 raise self._invalid_data_error("the stream is truncated, or its writer was not closed")
+
         schema, undecoded = self._stored_columns()
         names = schema.names
         if is_file and not self._range.start:
             self._refuse_concatenated(self._described_bytes())
+
         columns = self._source.columns_to_read(self.file, names, undecoded, self._wanted)
         read_names = columns
         if columns == []:  # Only the number of rows is needed.
             read_names = names[:1]
         source = self._open(is_file, [index for index, name in enumerate(names) if name in (read_names or ())])
-        if not self._range.start:  # Row numbers are known only in the first range: the footer has no row counts.
+
+        # Row numbers are known only in the first range: the footer has no row counts.
+        if not self._range.start:
             self._rows_before = 0
         batches = self._file_batches(source) if is_file else source
         for batch in batches:
-            batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.
+            # The format has no checksums, and Arrow trusts the offsets in an array.
+            batch.validate(full=True)
             if columns is not None:
                 batch = batch.select(columns)
             yield from (batch.slice(start, rows) for start in range(0, len(batch), rows))
+
         if not is_file and self._stream.read(1):
             raise self._invalid_data_error("more data follows the end of the stream")
 
@@ -214,9 +221,11 @@ class ArrowReader(ColumnarReader):
         def read_integer(code: str, offset: int) -> int:
             return int(struct.unpack_from("<" + code, footer, offset)[0])
 
-        table = read_integer("I", 0)  # The footer is a FlatBuffers table, whose vtable holds the offsets of its fields.
+        # The footer is a FlatBuffers table, whose vtable holds the offsets of its fields.
+        table = read_integer("I", 0)
         vtable = table - read_integer("i", table)
-        if read_integer("H", vtable) <= _BATCHES_SLOT:  # The vtable is too short to have the field.
+        if read_integer("H", vtable) <= _BATCHES_SLOT:
+            # The vtable is too short to have the field.
             return size
         field = read_integer("H", vtable + _BATCHES_SLOT)
         if not field:
@@ -234,7 +243,8 @@ class ArrowReader(ColumnarReader):
 
 
 def _read_part(file: BinaryIO) -> Iterator[pa.RecordBatch]:
-    file.seek(len(_FILE_HEADER))  # A file that pyarrow wrote holds a complete stream after its header.
+    # A file that pyarrow wrote holds a complete stream after its header.
+    file.seek(len(_FILE_HEADER))
     return _read_stream(file)
 
 

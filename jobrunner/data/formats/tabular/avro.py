@@ -85,7 +85,8 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         try:
             return super().table_schema(files, context)
         except BadInput as error:
-            if isinstance(error.__cause__, avro_types.NoArrowType):  # The records can still be read as Python values.
+            if isinstance(error.__cause__, avro_types.NoArrowType):
+                # The records can still be read as Python values.
                 return None
             raise
 
@@ -104,7 +105,8 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema")
-        if isinstance(self.schema, dict | None):  # A serialized schema has been checked, and decoding it needs pyarrow.
+        # A serialized schema has been checked, and decoding it needs pyarrow.
+        if isinstance(self.schema, dict | None):
             return
         try:
             self.stored_schema(self.schema)
@@ -198,7 +200,8 @@ class AvroReader(ColumnarReader):
             yield
         except (*_DATA_ERRORS, fastavro.schema.SchemaParseException, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise  # A real I/O error. For corrupt data, Arrow's codecs raise OSError without an errno.
+                # A real I/O error. For corrupt data, Arrow's codecs raise OSError without an errno.
+                raise
             raise self._error(f"corrupt or truncated: {str(error) or 'unexpected end of file'}") from error
 
     def _read_metadata(self, file: BinaryIO) -> dict[str, bytes]:
@@ -212,31 +215,37 @@ class AvroReader(ColumnarReader):
         codec = metadata.get("avro.codec", b"null").decode()
         if codec not in _CODECS:
             raise self._error(f"it is compressed by {codec}, but jobrunner reads only {', '.join(_CODECS)}")
+
         decoder = _AvroBlockDecoder(metadata, self._range, self._options, self._wanted)
         end = self._range.end
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
         if first is None:
             return
+
         self._offset = file.seek(first + _MARKER_BYTES)
         while self._offset - _MARKER_BYTES < end and self._offset < self.file.bytes:
             count = _read_long(file)
             size = _read_long(file)
             if count < 0 or not 0 <= size <= self.file.bytes - file.tell():
                 raise EOFError(f"a block of {count} records and {size} bytes does not fit in the file")
+
             data = file.read(size)
             if _read_bytes(file, _MARKER_BYTES) != marker:
                 raise ValueError("the sync marker does not match the header")
-            if file.tell() > end and marker in data:  # The next task would mistake it for a block boundary.
+            # The next task would mistake a marker in the data for a block boundary.
+            if file.tell() > end and marker in data:
                 raise self._error(
                     "a record contains the file's sync marker, so it cannot be split: raise input.split_bytes"
                 )
+
             yield decoder.decode(self._decompress(data, codec), count, self._offset)
             self._offset = file.tell()
 
     def _decompress(self, data: bytes, codec: str) -> bytes:
         if codec in _STREAM_CODECS:
             return compression.DecompressedFile(io.BytesIO(data), self.url, _STREAM_CODECS[codec]).read()
-        if codec == "snappy":  # The last four bytes are the CRC-32 of the decompressed data.
+        # The last four bytes are the CRC-32 of the decompressed data.
+        if codec == "snappy":
             records = compression.decompress_snappy(data[:-4], self._range.context.line_bytes_max)
             if crc32(records, 0) != int.from_bytes(data[-4:], "big"):
                 raise ValueError("the checksum of a block does not match")
@@ -345,6 +354,7 @@ def _rewrite_schema(schema: Any, converters: Converters | None, *, named: Conver
         return schema
     if named and "name" in schema:
         converters = named
+
     # Older writers accepted invalid defaults, and reading needs none.
     result = {key: value for key, value in schema.items() if key != "default"}
     for key in {"type", "items", "values"} & schema.keys():
@@ -353,6 +363,7 @@ def _rewrite_schema(schema: Any, converters: Converters | None, *, named: Conver
         result["fields"] = [
             {"name": field["name"], "type": _rewrite_schema(field["type"], converters)} for field in schema["fields"]
         ]
+
     logical = logical_type(schema)
     if converters is None or (str(schema["type"]), logical) in converters:
         result.pop("logicalType", None)
@@ -373,7 +384,8 @@ def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
         ("long", "timestamp-nanos"): lambda value: from_nanoseconds(_EPOCH, value),
         ("long", "local-timestamp-nanos"): lambda value: from_nanoseconds(_LOCAL_EPOCH, value),
         ("long", "interval"): lambda value: timedelta(microseconds=value),  # Spark's day-time intervals.
-        ("string", "uuid"): None,  # Keys, columns and outputs have no type for a UUID.
+        # Keys, columns and outputs have no type for a UUID.
+        ("string", "uuid"): None,
         ("fixed", "uuid"): lambda value: str(UUID(bytes=value)),
         # fastavro counts every month as 30 days.
         ("fixed", "duration"): lambda value: dict(zip(_DURATION_FIELDS, struct.unpack("<3I", value), strict=True)),

@@ -100,6 +100,7 @@ class _ArrowTypeMapper:
             return _LOGICAL_TYPES[kind, logical]
         if logical == "decimal" and kind in ("bytes", "fixed"):
             return _decimal_type(avro_type)
+
         if kind == "enum":
             return pa.string()
         if kind == "fixed":
@@ -108,6 +109,7 @@ class _ArrowTypeMapper:
             return pa.list_(self.arrow_type(avro_type["items"], enclosing))
         if kind == "map":
             return pa.map_(pa.string(), self.arrow_type(avro_type["values"], enclosing))
+
         if kind not in ("record", "error"):
             return self.arrow_type(kind, enclosing)
         if id(avro_type) in enclosing:

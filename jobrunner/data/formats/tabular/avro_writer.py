@@ -39,7 +39,8 @@ class AvroRowWriter(RowWriter):
         self._schema, self._convert = avro_schema(list(schema))
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
-        for start in range(0, len(batch), CHUNK_PAIRS):  # Convert only this many rows to Python objects at a time.
+        # Convert only this many rows to Python objects at a time.
+        for start in range(0, len(batch), CHUNK_PAIRS):
             try:
                 rows = rows_of(batch.slice(start, CHUNK_PAIRS))
             except RowConversionError as error:
@@ -110,18 +111,21 @@ class _AvroTypeMapper:
         types = pa.types
         if types.is_struct(data_type):
             return self.map_record(list(data_type), path)
+
         if types.is_map(data_type) and _PRIMITIVES.get(str(data_type.key_type)) == "string":
             values, convert = self._map_field(data_type.item_field, path)
             map_type: AvroType = {"type": "map", "values": values}
             if convert is None:
                 return map_type, None
             return map_type, lambda items: {key: convert(item) for key, item in items.items()}
+
         if types.is_list(data_type) or types.is_large_list(data_type) or types.is_fixed_size_list(data_type):
             items, convert = self._map_field(data_type.value_field, path)
             array: AvroType = {"type": "array", "items": items}
             if convert is None:
                 return array, None
             return array, lambda values: list(map(convert, values))
+
         if types.is_dictionary(data_type):
             return self._map_type(data_type.value_type, path)
         if types.is_uint64(data_type):
@@ -132,6 +136,7 @@ class _AvroTypeMapper:
             return "float", float
         if scalar := _scalar_type(data_type):
             return scalar, None
+
         if types.is_duration(data_type):
             raise BadOutput(f"field {path!r}: Avro has no type for a timedelta: {DURATION_FIX}")
         raise BadOutput(f"field {path!r}: Avro has no type for {data_type}")

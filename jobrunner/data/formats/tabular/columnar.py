@@ -91,7 +91,8 @@ class ColumnFormat(SeekingFormat):
         concatenated = [
             f"{file.url} holds several files"
             for file in files
-            if is_blob_name(file.url) and self._is_concatenated(file)  # Piped input is shipped as a blob.
+            # Piped input is shipped as a blob.
+            if is_blob_name(file.url) and self._is_concatenated(file)
         ]
         refuse_files(
             concatenated, "one file in a pipe, because only the last footer would be read; pass the files by name"
@@ -116,7 +117,8 @@ class ColumnFormat(SeekingFormat):
                             list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
                 except BadInput as error:
                     yield error.message
-                except PermissionError:  # Workers may have permissions that this client lacks.
+                except PermissionError:
+                    # Workers may have permissions that this client lacks.
                     continue
 
     def _is_concatenated(self, file: InputFile) -> bool:
@@ -299,7 +301,8 @@ class ColumnarReader(RecordReader):
             yield
         except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
             if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno is not None):
-                raise  # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.
+                # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.
+                raise
             raise self._invalid_data_error(error) from error
 
     def _rows(self, batch: pa.RecordBatch) -> list[Any]:

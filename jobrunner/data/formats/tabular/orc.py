@@ -143,11 +143,13 @@ class OrcReader(ColumnarReader):
             )
             for index in pyorc_indices
         }
+
         names = [schema.field(index).name for index in pyarrow_indices]
         selection = None if len(names) == len(schema) else names
         for batch in source.iter_batches(rows, [number], selection):
             if batch.schema.names != names:
                 raise self._error(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
+
             stored = dict(zip(pyarrow_indices, batch.columns, strict=True))
             restored = []
             for index, kind in columns.items():
@@ -157,10 +159,12 @@ class OrcReader(ColumnarReader):
                     restored.append(decoder.restore(stored[index], kind))
                 except _UnreadableValueError as error:
                     raise self._error(f"column {schema.field(index).name}: {error}") from error
+
             if columns:
                 yield pa.RecordBatch.from_arrays(restored, [schema.field(index).name for index in columns])
             else:
-                yield batch  # A batch without columns still has a length.
+                # A batch without columns still has a length.
+                yield batch
 
 
 def _undecodable_columns(names: list[str], footer: OrcFooter) -> dict[str, str]:
@@ -248,7 +252,8 @@ class _StripeDecoder:
         return seconds * 1_000_000 + nanoseconds // 1_000
 
     def restored_type(self, stored: pa.DataType, kind: OrcType) -> pa.DataType:
-        without_bounds = _without_bounds(kind)  # Skip the overflow check, since the job may not read this column.
+        # Skip the overflow check, since the job may not read this column.
+        without_bounds = _without_bounds(kind)
         return self.restore(pa.nulls(0, stored), without_bounds).type
 
     def restore(self, array: pa.Array, kind: OrcType) -> pa.Array:
@@ -260,7 +265,8 @@ class _StripeDecoder:
         if kind.kind == OrcTypeKind.DATE and self._footer.is_julian:
             days = from_julian(arrow.integers_of(array)).astype(np.int32)
             return arrow.array_of(days, array.type, arrow.validity(array))
-        if kind.kind == OrcTypeKind.CHAR:  # As in Hive, the padding is not part of the value.
+        # As in Hive, the padding is not part of the value.
+        if kind.kind == OrcTypeKind.CHAR:
             return pc.ascii_rtrim(array, characters=" ")
         if kind.kind == OrcTypeKind.LONG and kind.spark_type.startswith(("time", "interval")):
             types = {"timestamp_ntz": pa.timestamp("us"), "time": pa.time64("ns"), "interval": pa.duration("us")}
@@ -280,7 +286,8 @@ class _StripeDecoder:
         else:
             stored = list(map(array.field, range(len(kind.children))))
         kinds = kind.children
-        if pa.types.is_union(array.type):  # A branch's statistics include filler values for rows of other branches.
+        # A branch's statistics include filler values for rows of other branches.
+        if pa.types.is_union(array.type):
             kinds = tuple(msgspec.structs.replace(child, bounds=None) for child in kinds)
         children = list(map(self.restore, stored, kinds))
         if all(map(is_, children, stored)):

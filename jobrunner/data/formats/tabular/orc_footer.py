@@ -85,20 +85,26 @@ class OrcFooter:
         magic = postscript.get(8000, b"ORC")
         if magic != b"ORC" or not 0 < footer_bytes < size - postscript_bytes:
             raise ValueError("the footer is missing")
+
         self._codec = postscript.get(2)
         self._block_bytes = postscript.get(3, 1 << 18)
         if self._codec and self._codec not in _CODECS:
             raise NotImplementedError(f"{_OTHER_CODECS.get(self._codec, 'its')} compression is not supported")
+
         footer = self._read_message(size - 1 - postscript_bytes - footer_bytes, footer_bytes)
         if footer.get(10):  # Field 10: encryption.
-            raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
-        self.stripes = [  # Fields 1 to 5: offset, indexLength, dataLength, footerLength, numberOfRows.
+            # Readers would return masked values.
+            raise NotImplementedError("encrypted columns are not supported")
+
+        # Fields 1 to 5: offset, indexLength, dataLength, footerLength, numberOfRows.
+        self.stripes = [
             Stripe(entry.get(1), entry.get(1) + entry.get(2) + entry.get(3), entry.get(4), rows=entry.get(5))
             for entry in footer.messages(3)
         ]
         data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
         statistics_bytes = postscript.get(5)
         self.described_bytes = data_end + statistics_bytes + footer_bytes + postscript_bytes + 1
+
         self.columns = _parse_type(0, types=footer.messages(4), statistics=footer.messages(7)).children
         self.is_java = footer.get(9) == _JAVA_WRITER
         self.is_spark = any(item.get(1) == b"org.apache.spark.version" for item in footer.messages(5))  # User metadata.
@@ -115,7 +121,8 @@ class OrcFooter:
         spans = [(stripe.footer_offset, stripe.footer_offset + stripe.footer_bytes)]
         start = stripe.offset
         for stream in self._read_message(stripe.footer_offset, stripe.footer_bytes).messages(1):
-            end = min(start + stream.get(3), stripe.footer_offset)  # Field 3 is the length, and 2 the column id.
+            # Field 3 is the length, and 2 the column id.
+            end = min(start + stream.get(3), stripe.footer_offset)
             if stream.get(2) in column_numbers:
                 spans.append((start, end))
             start = end
@@ -128,7 +135,8 @@ class OrcFooter:
             return _ProtobufMessage(data)
         chunks = []
         position = 0
-        while position < len(data):  # Each chunk has a header of 3 bytes: 2 * length + is_uncompressed.
+        # Each chunk has a header of 3 bytes: 2 * length + is_uncompressed.
+        while position < len(data):
             length, is_uncompressed = divmod(int.from_bytes(data[position : position + 3], "little"), 2)
             chunk = data[position + 3 : position + 3 + length]
             position += 3 + length
@@ -163,7 +171,8 @@ def _parse_type(number: int, types: "list[_ProtobufMessage]", statistics: "list[
 
 def _parse_bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:
     bounds = None
-    for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Field numbers in the statistics of integers and timestamps.
+    # Field numbers in the statistics of integers and timestamps.
+    for field, low, high in ((2, 1, 2), (9, 3, 4)):
         for summary in statistics.messages(field):
             if low in summary.fields and high in summary.fields:
                 bounds = _decode_zigzag(summary.get(low)), _decode_zigzag(summary.get(high))
@@ -183,7 +192,9 @@ class _ProtobufMessage:
                 value, offset = _varint(data, offset)
                 self.fields[number].append(value)
                 continue
-            if wire_type == 2:  # A length, followed by that many bytes.
+
+            if wire_type == 2:
+                # A length, followed by that many bytes.
                 size, offset = _varint(data, offset)
             else:
                 size = _FIXED_BYTES.get(wire_type, len(data))  # An unknown wire type fails below.

@@ -92,7 +92,8 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         return super().check_files(files, context)
 
     def validate(self, file: InputFile, head: bytes) -> None:
-        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # PARE means encrypted; the reader reports it.
+        # PARE means encrypted; the reader reports it.
+        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema, self.compression)
@@ -150,7 +151,8 @@ class ParquetSource(ColumnOptionSource, ColumnarSource):
 
     @property
     def can_seek_to_row(self) -> bool:
-        return type(self.format) is Parquet  # A subclass may have its own reader.
+        # A subclass may have its own reader.
+        return type(self.format) is Parquet
 
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self.format, wanted)
@@ -198,9 +200,11 @@ class ParquetRowWriter(RowWriter):
                 compression=self._compression,
                 use_dictionary=_dictionary_columns(first_batch),
                 write_statistics=self._statistics,
-                store_decimal_as_integer=True,  # This is faster, and matches Spark and the Iceberg specification.
+                # This is faster, and matches Spark and the Iceberg specification.
+                store_decimal_as_integer=True,
             )
-        except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
+        except (pa.ArrowException, OSError) as error:
+            # If the stream has failed, the caller reports that instead.
             columns = ", ".join(f"{field.name!r} ({field.type})" for field in self._schema)
             raise BadOutput(f"Parquet has no type for one of the columns {columns}: {error}") from error
         return self._writer
@@ -248,7 +252,8 @@ def _null_empty_structs(column: pa.Array) -> pa.Array:
         children = list(map(_null_empty_structs, column.flatten()))
         return pa.StructArray.from_arrays(children, [field.name for field in kind], mask=column.is_null())
     if pa.types.is_list(kind):
-        column = pa.concat_arrays([column])  # `from_arrays` rejects the offsets of a slice.
+        # `from_arrays` rejects the offsets of a slice.
+        column = pa.concat_arrays([column])
         return pa.ListArray.from_arrays(column.offsets, _null_empty_structs(column.values), mask=column.is_null())
     return column
 
@@ -290,7 +295,8 @@ class ParquetReader(ColumnarReader):
         columns = self._source.columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
         groups = RowGroupReader(self._stream, source, columns, planning_of(self._range.context).hints.encoded)
         head_bytes = 0
-        if not self._range.start:  # Also prefetch the bytes that are searched for signs of concatenated files.
+        # Also prefetch the bytes that are searched for signs of concatenated files.
+        if not self._range.start:
             head_bytes = self.file.bytes - _described_bytes(metadata)
         group_numbers = self._groups_to_read(source)
         groups.prefetch(group_numbers, head_bytes=head_bytes and head_bytes + len(self._source.concatenation_marker))
@@ -311,7 +317,7 @@ class ParquetReader(ColumnarReader):
         source, types, groups, group_numbers = self.open_groups()
         if not self._range.start:
             self._refuse_concatenated(_described_bytes(source.metadata))
-        calendar = ParquetCalendar(source)  # Converts dates that were written in Java's legacy calendar.
+        calendar = ParquetCalendar(source)
         counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
         rows_before = [0, *accumulate(counts)]
         for number in group_numbers:

@@ -49,19 +49,24 @@ class ParquetCalendar:
         data_type = array.type
         if path not in self._paths or array.null_count == len(array):
             return array
+
         if pa.types.is_struct(data_type):
             children = [self._restore(array.field(index), (*path, field.name)) for index, field in enumerate(data_type)]
-            mask = array.is_null() if array.null_count else None  # pyarrow 17 aborts if a map's entries have a mask.
+            # pyarrow 17 aborts if a map's entries have a mask.
+            mask = array.is_null() if array.null_count else None
             return pa.StructArray.from_arrays(children, fields=list(data_type), mask=mask)
+
         if array.offset:
             array = pa.concat_arrays([array])
         if data_type.num_fields:  # A list, or a map, which is a list of entries.
             values = self._restore(array.values, (*path, data_type.field(0).name))
             buffers = array.buffers()[: data_type.num_buffers]
             return pa.Array.from_buffers(data_type, len(array), buffers, children=[values])
+
         if pa.types.is_date32(data_type):
             days = from_julian(arrow.integers_of(array)).astype(np.int32)
             return arrow.array_of(days, data_type, arrow.validity(array))
+
         numbers = arrow.integers_of(array)
         per_day = _TICKS_PER_DAY[getattr(data_type, "unit", "ms")]
         if self._zone not in UTC_NAMES and numbers.min() < ZONE_RULES_START_US // DAY_US * per_day:

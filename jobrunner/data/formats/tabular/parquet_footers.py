@@ -129,7 +129,8 @@ def _value_ranges(
     name: str,
     data_type: pa.DataType,
 ) -> list[ValueRange]:
-    if (name,) not in paths:  # A nested column has statistics only for its leaves.
+    # A nested column has statistics only for its leaves.
+    if (name,) not in paths:
         return [UNKNOWN] * len(groups)
     leaf = paths.index((name,))
     convert = None
@@ -175,14 +176,17 @@ def _converter(column: pq.ColumnSchema, data_type: pa.DataType, *, is_trusted: b
 
     def convert(stored: int | bytes) -> Bound:
         if isinstance(stored, bytes):
-            if len(stored) != column.length:  # It has been truncated, or its writer may have compared only bytes.
+            # A bound of another length has been truncated, or its writer may have compared only bytes.
+            if len(stored) != column.length:
                 return None
             stored = int.from_bytes(stored, "big", signed=True)
         elif is_unsigned:
             stored %= 1 << int(physical.removeprefix("INT"))
         if shift >= 0:
             return checked_bound(stored * 10**shift, data_type)
-        truncated = abs(stored) // 10**-shift  # Round towards zero, as the reader does.
+
+        # Round towards zero, as the reader does.
+        truncated = abs(stored) // 10**-shift
         return checked_bound(truncated if stored >= 0 else -truncated, data_type)
 
     return convert
@@ -215,7 +219,8 @@ class Footers:
 
     def load(self, files: Sequence[InputFile]) -> None:
         """Read the footers of `files`, which must include the files of any earlier call."""
-        self._columns.clear()  # The insertion order determines the column order of `unified_schema`.
+        # The insertion order determines the column order of `unified_schema`.
+        self._columns.clear()
         cached_bytes = 0
         previous_types = None
         for file, footer in zip(files, self.for_files(files), strict=True):

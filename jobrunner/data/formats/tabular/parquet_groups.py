@@ -47,7 +47,8 @@ def open_parquet(
         metadata=metadata,
         buffer_size=buffer_bytes,
         read_dictionary=encoded or None,
-        pre_buffer=False,  # It would pass the stream to Arrow's I/O threads. See `arrow.native_reader`.
+        # Buffering would pass the stream to Arrow's I/O threads. See `arrow.native_reader`.
+        pre_buffer=False,
         coerce_int96_timestamp_unit="us",
         page_checksum_verification=True,
     )
@@ -83,12 +84,16 @@ class RowGroupReader:
         remote = remote_file_of(self._stream)
         if remote is None:
             return
-        steps = [[(0, min(head_bytes, remote.size))]]  # Each step is a list of spans that are read together.
-        step_bytes = PIECE_BYTES  # The size of the last step. Starting at the limit keeps the first step separate.
+
+        # Each step is a list of spans that are read together.
+        steps = [[(0, min(head_bytes, remote.size))]]
+        # The size of the last step. Starting at the limit keeps the first step separate.
+        step_bytes = PIECE_BYTES
         for group in map(self._source.metadata.row_group, numbers):
             spans = [_span_of(group.column(leaf), remote.size) for leaf in self.leaves]
             group_bytes = sum(end - start for start, end in spans)
-            if step_bytes + group_bytes > PIECE_BYTES:  # Small row groups may share a request.
+            # Small row groups may share a request.
+            if step_bytes + group_bytes > PIECE_BYTES:
                 steps.append([])
                 step_bytes = 0
             steps[-1] += spans
@@ -105,14 +110,17 @@ class RowGroupReader:
             buffer_bytes = _LOADED_BYTES_MAX // len(self.leaves)
         if buffer_bytes or dictionary_leaves:
             source = open_parquet(self._stream, source.metadata, buffer_bytes=buffer_bytes, encoded=dictionary_leaves)
+
         other_chunks = [group.column(leaf) for leaf in self.leaves if leaf not in dictionary_leaves]
         needs_probe = self._probed_row_bytes is None and group.num_rows > _SMALL_GROUP_ROWS
         if any(map(_is_text_dictionary if needs_probe else _may_repeat_long_values, other_chunks)):
             self._probed_row_bytes = self._probe_row_bytes(number)
+
         size = max(memory_bytes(group, self.leaves), (self._probed_row_bytes or 0) * group.num_rows)
         batch_count = 1 + size // _BATCH_BYTES_MAX
         rows_max = -(-group.num_rows // batch_count)
         batch_rows = max(1, min(_ENCODED_BATCH_ROWS if dictionary_leaves else rows, rows_max))
+
         for batch in source.iter_batches(batch_rows, [number], self._columns, use_threads=False):
             if dictionary_leaves:
                 yield from self._decode_slices(batch, [self._text_fields[leaf] for leaf in dictionary_leaves], rows)
@@ -131,10 +139,12 @@ class RowGroupReader:
                 long_columns.append(arrow.integers_of(lengths.cast(pa.int64()).take(column.indices)))
             if is_long or field.name not in self._encoded or field.type != pa.string():
                 decoded[field.name] = field
+
         starts = set(range(0, len(batch), rows))
         if long_columns:
             pieces = np.cumsum(sum(long_columns)) // _BATCH_BYTES_MAX
             starts.update(np.flatnonzero(np.diff(pieces, prepend=0)).tolist())
+
         schema = pa.schema([decoded.get(field.name, field) for field in batch.schema], batch.schema.metadata)
         for start, end in pairwise([*sorted(starts), len(batch)]):
             columns = batch.slice(start, end - start).columns

@@ -110,7 +110,8 @@ def _annotated_columns(source: pq.ParquetFile) -> Iterator[tuple[str, str]]:
 def _spark_columns(metadata: dict[bytes, bytes]) -> dict[str, SparkType]:
     try:
         return _spark_fields(json.loads(metadata[_SPARK_SCHEMA]))
-    except (KeyError, TypeError, ValueError):  # Spark also ignores a schema that it cannot parse.
+    except (KeyError, TypeError, ValueError):
+        # Spark also ignores a schema that it cannot parse.
         return {}
 
 

@@ -23,9 +23,11 @@ def unified_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
         if schema is previous or schema.equals(previous, check_metadata=True):
             continue
         previous = schema
+
         shown = shown_url(url)
         for name, column in metadata_of(schema).items():
             metadata_sources.setdefault(name, []).append((shown, column))
+
         for field in plain_schema(schema):
             known = types.get(field.name, pa.null())
             try:
@@ -37,5 +39,6 @@ def unified_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
                 ) from None
             if types[field.name] != known:
                 origins[field.name] = url
+
     metadata = {name: common_metadata(name, column_sources) for name, column_sources in metadata_sources.items()}
     return with_metadata(pa.schema(types), metadata)

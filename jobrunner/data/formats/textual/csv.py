@@ -88,7 +88,8 @@ class Csv(CsvOptions, frozen=True):
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         unsplittable = super().check_files(files, context)
-        if self._hints.typed_columns is None:  # Otherwise a dataset has checked all files while finding their types.
+        # With typed columns, a dataset has already checked all files while finding their types.
+        if self._hints.typed_columns is None:
             if self.infer_types:
                 refuse_inference(self, files, context)
             check_columns(self, files, context)
@@ -301,13 +302,16 @@ def _parse_written_rows(blocks: Iterable[bytes], delimiter: str) -> Iterator[lis
     for data in split_lines(blocks):
         row_lines.append(data.decode("utf-8", "surrogateescape"))
         quotes += row_lines[-1].count('"')
-        if quotes % 2:  # A quoted field continues in the next line.
+        if quotes % 2:
+            # A quoted field continues in the next line.
             continue
+
         line = "\n".join(row_lines)
         row_lines = []
         if '"' not in line:
             yield [text or None for text in line.split(delimiter)]
             continue
+
         fields: list[str | None] = []
         position = 0
         while position <= len(line) and (match := field.match(line, position)):

@@ -56,14 +56,16 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         self._check_column_options("names", "null_values")
         if self.escape and any(self.escape in text for text in self.null_values):
             raise SpecError(f"null_values= cannot contain {self.escape!r}, which escape= removes first; omit escape=")
-        for option in ("header", "multiline", "infer_types"):  # In pandas, header=0 means that there is a header.
+
+        # In pandas, header=0 means that there is a header.
+        for option in ("header", "multiline", "infer_types"):
             if not isinstance(getattr(self, option), bool | None):
                 raise SpecError(f"{option}= must be True or False, not {getattr(self, option)!r:.200}")
         check_choice("ragged", self.ragged, ("fail", "fill"))
 
     def with_columns(self, schema: pa.Schema) -> Self:
         typed_columns = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
-        return with_hints(self, typed_columns=typed_columns)  # A copy that reads these columns with these types.
+        return with_hints(self, typed_columns=typed_columns)
 
     def open_source(self) -> CsvSource:
         return CsvSource(self)

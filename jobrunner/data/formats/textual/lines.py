@@ -129,7 +129,8 @@ def _head_of_only_member(url: str) -> bytes:
     try:
         with open_input(url) as file:
             return ZipMemberReader(file).read(HEAD_BYTES)
-    except OSError:  # The task that reads the file reports this.
+    except OSError:
+        # The task that reads the file reports this.
         return b""
     except (ValueError, EOFError, zlib.error) as error:
         raise ValueError(f"a ZIP archive that cannot be read ({error}): {UNPACK_ADVICE}") from error
@@ -175,7 +176,8 @@ class LineReader(RecordReader):
         return [0, *(match.end() for match in re.finditer(b"\n", self._data))]
 
     def positions(self, count: int) -> RecordReader:
-        snapshot = copy(self)  # Its `position` keeps referring to the current list, after this reader has moved on.
+        # The copy's `position` keeps referring to the current list, after this reader has moved on.
+        snapshot = copy(self)
         snapshot._state = copy(self._state)
         return snapshot
 
@@ -194,15 +196,18 @@ class LineReader(RecordReader):
         saved_counters = dict(self._counters)
         try:
             decoded = iter(decode(data))
-            first = next(decoded, None)  # A bad record raises here, before anything is yielded.
+            # A bad record raises here, before anything is yielded.
+            first = next(decoded, None)
         except BadRecord as error:
             self._state = saved_state
             self._counters.clear()
             self._counters.update(saved_counters)
+
             ends = self._record_ends(data)
             if len(ends) < 2:
                 self._skip_record(data, error)
                 return
+
             offset = self._offset
             middle = ends[len(ends) // 2 - 1]
             for start, end in ((0, middle), (middle, len(data))):
@@ -212,6 +217,7 @@ class LineReader(RecordReader):
             self._data = data
             self._offset = offset
             return
+
         if first is not None:
             yield first
             yield from decoded
@@ -223,7 +229,8 @@ class LineReader(RecordReader):
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
         assert self.skip_record is not None
-        data = data.rstrip(b"\r\n")[: 4 * SKIPPED_CHARS_MAX + 4]  # A character has at most 4 bytes.
+        # A character has at most 4 bytes.
+        data = data.rstrip(b"\r\n")[: 4 * SKIPPED_CHARS_MAX + 4]
         text = data.decode(self._text.encoding, "backslashreplace")
         self.skip_record(RecordPosition(self.url, self._offset), text, error.fields["reason"])
 
@@ -238,7 +245,8 @@ class LineReader(RecordReader):
         for data in self._whole_lines(*self._open()):
             self._data = data
             last_line = self._offset + data.rfind(b"\n", 0, -1) + 1
-            side = self._range_side(last_line)  # A multiline CSV row belongs to the range where its last line starts.
+            # A multiline CSV row belongs to the range where its last line starts.
+            side = self._range_side(last_line)
             if side == _AFTER:
                 return
             if side == _INSIDE:
@@ -262,18 +270,25 @@ class LineReader(RecordReader):
         size = self._range.file.bytes
         start = self._range.start
         end = self._range.end
-        if isinstance(self._range.file.cut, TextRanges):  # Tasks share the file, but each must scan it from the start.
+
+        if isinstance(self._range.file.cut, TextRanges):
+            # Tasks share the file, but each must scan it from the start.
             start = 0  # `_bounds` selects the lines.
             end = size
-        if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
+
+        # Without an explicit encoding, only UTF-8 files are split.
+        if start and not self._encoding:
             self._text = TextFile(file)
             return file, size, start, end
+
         head_bytes = HEAD_BYTES
-        if start == 0 and size != UNSIZED:  # Use one read for both format detection and the first block.
+        # Use one read for both format detection and the first block.
+        if start == 0 and size != UNSIZED:
             head_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
         self._text = open_text(file, self.url, encoding=self._encoding, head_bytes=head_bytes)
         if self._text.other_format:
             raise BadInput(f"{shown_url(self.url)} is {self._text.other_format}", url=self.url, offset=0)
+
         if not self._text.is_splittable or size == UNSIZED:
             if end - start < size:
                 raise unsplittable_error(self.url)
@@ -285,6 +300,7 @@ class LineReader(RecordReader):
         position, block = self._first_line(file, size, start, end)
         if position >= end:
             return
+
         self._offset = position
         pending: list[bytes] = []  # The start of a line whose end has not been read yet.
         pending_bytes = 0
@@ -293,15 +309,18 @@ class LineReader(RecordReader):
             position += len(block)
             if not block and position < size < UNBOUNDED_SIZE:
                 raise changed_error(self.url, f"ends at {position} of {size} bytes")
+
             lines_end = _end_of_lines(block, excess=position - end)
             first_line_bytes = block.find(b"\n") if lines_end else len(block)
             if pending_bytes + first_line_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
+
             if lines_end == 0 and block:
                 pending.append(block)
                 pending_bytes += len(block)
                 block = b""
                 continue
+
             data = b"".join([*pending, memoryview(block)[:lines_end]])  # The memoryview avoids a copy.
             pending = [block[lines_end:]]
             pending_bytes = len(block) - lines_end
@@ -309,6 +328,7 @@ class LineReader(RecordReader):
                 self._check_line_lengths(data)
                 for part in self._cut_at_bounds(data, position - pending_bytes - len(data)):
                     yield from self._split_block(part)
+
             if not block or position - pending_bytes >= end:
                 return
             block = b""
@@ -393,7 +413,8 @@ class LineReader(RecordReader):
             text = text.replace("\r\n", "\n")
         lines = text.split("\n")
         if not lines[-1]:
-            lines.pop()  # Drop the empty string after the last newline.
+            # Drop the empty string after the last newline.
+            lines.pop()
         return lines
 
     def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
@@ -419,7 +440,8 @@ def _end_of_lines(block: bytes, *, excess: int) -> int:
 
     `excess` is the number of bytes by which the block extends past the range, or negative if it ends earlier.
     """
-    if excess >= 0:  # The last line is the one that contains the last byte of the range.
+    # The last line is the one that contains the last byte of the range.
+    if excess >= 0:
         line_end = block.find(b"\n", max(0, len(block) - excess - 1))
         if line_end >= 0:
             return line_end + 1

@@ -28,12 +28,15 @@ def text_table_size(
     remote_files = [file for file in files if not is_local(file.url)]
     if UNSIZED in sizes or sum(sizes) > TEXT_BYTES_MAX or len(remote_files) > _REMOTE_FILES_MAX:
         return None
+
     rows = 0
     text_bytes = 0
     for file in files:
         if not file.bytes:
             continue
-        rows += 1  # The last line may be unterminated.
+
+        # The last line may be unterminated.
+        rows += 1
         with open_input(file) as stream:
             text = open_text(stream, file.url, encoding=encoding)
             block = text.head
@@ -43,6 +46,7 @@ def text_table_size(
                 if text_bytes > TEXT_BYTES_MAX:
                     return None
                 block = read_exactly(text.file, _BLOCK_BYTES)
+
     fixed_bytes = sum(_fixed_bytes(field.type, count=rows, text_bytes=text_bytes) for field in schema)
     if all(pa.types.is_primitive(field.type) for field in schema):
         return TableSize(rows, fixed_bytes)
@@ -61,13 +65,16 @@ def _fixed_bytes(data_type: pa.DataType, *, count: int, text_bytes: int) -> int:
     data_type = getattr(data_type, "storage_type", data_type)
     if pa.types.is_dictionary(data_type):
         return 8 * count + _fixed_bytes(data_type.value_type, count=count, text_bytes=text_bytes)
-    width = 8  # Enough for a number or an offset. One more byte is added below for the validity bit.
+
+    # Enough for a number or an offset. One more byte is added below for the validity bit.
+    width = 8
     if pa.types.is_fixed_size_binary(data_type) or pa.types.is_decimal(data_type):
         width = max(8, data_type.byte_width)
     items = count
     if pa.types.is_fixed_size_list(data_type):
         items = count * data_type.list_size
     elif not pa.types.is_struct(data_type):
-        items = text_bytes // 2  # An item of a list takes a character and a comma.
+        # An item of a list takes a character and a comma.
+        items = text_bytes // 2
     children = [data_type.field(number).type for number in range(data_type.num_fields)]
     return (width + 1) * count + sum(_fixed_bytes(child, count=items, text_bytes=text_bytes) for child in children)

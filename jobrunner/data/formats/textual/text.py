@@ -220,7 +220,8 @@ class TextWriter(TypeRecordingWriter):
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
-            return False  # The caller then writes the columns as pairs.
+            # The caller then writes the columns as pairs.
+            return False
         empty, tab, newline = (arrow.text_scalar(text) for text in ("", "\t", "\n"))
         ends = pc.binary_join_element_wise(values.cast(pa.string()), empty, newline)
         lines = pc.binary_join_element_wise(keys, ends, tab)
@@ -242,7 +243,8 @@ class LinesWriter(ChunkedWriter):
         self._separator = separator
 
     def close(self) -> FileStats:
-        return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader mistakes the lines for pairs.
+        # Record mixed types, so that no reader mistakes the lines for pairs.
+        return FileStats(types=json.dumps([value_types.MIXED] * 2))
 
     def _convert_pair(self, key: Any, value: Any) -> bytes:
         if key is None or value is None:
@@ -272,7 +274,8 @@ class LinesWriter(ChunkedWriter):
         size = int(pc.sum(pc.binary_length(lines)).as_py())
         data = memoryview(lines.buffers()[2])[:size]
         if np.count_nonzero(np.frombuffer(data, np.uint8) == ord("\n")) != len(keys):
-            return False  # A value contains a newline. The fallback to pairs reports which one.
+            # A value contains a newline. The fallback to pairs reports which one.
+            return False
         self._file.write(data)
         return True
 
@@ -371,6 +374,7 @@ def format_text(value: object) -> str:
         if _SPECIAL.search(value):
             return _SPECIAL.sub(lambda match: _ESCAPES[match[0]], value)
         return str.__str__(value)
+
     if value is None:
         return ""
     if isinstance(value, bool):
@@ -378,12 +382,14 @@ def format_text(value: object) -> str:
     if isinstance(value, int):
         try:
             return int.__repr__(value)
-        except ValueError:  # Python limits that conversion to a few thousand digits.
+        except ValueError:
+            # Python limits that conversion to a few thousand digits.
             return str(Decimal(value))
     if isinstance(value, float):
         return float.__repr__(value)
     if isinstance(value, bytes):
         return "".join([_BYTE_TEXTS[byte] for byte in value])
+
     if isinstance(value, Decimal) and value.is_finite():
         return str(value)
     if isinstance(value, arrow.NUMPY):

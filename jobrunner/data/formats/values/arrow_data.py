@@ -44,7 +44,8 @@ class ArrowData(InputFormat):
         return cls(pa.ipc.open_stream(copy).read_all())
 
     def __reduce__(self) -> tuple[object, ...]:
-        return ArrowData, ()  # Tasks get the rows through their splits.
+        # Tasks get the rows through their splits.
+        return ArrowData, ()
 
     @property
     def table(self) -> pa.Table:

@@ -57,7 +57,8 @@ def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
         column = convert(0, len(rows))
     except ColumnTypeError:
         row = first_failure(len(rows), convert)
-        convert(row, row + 1)  # Raises that row's error, unless only the total size was the problem.
+        # This raises the row's error, unless only the total size was the problem.
+        convert(row, row + 1)
         raise
     return pa.RecordBatch.from_struct_array(column).replace_schema_metadata(schema.metadata)
 
@@ -97,12 +98,14 @@ def _batches_of_columns(
     if not columns and rows:
         yield batch_of({}, rows)
         return
+
     runs: dict[str, deque[_TypeRun]] = {}
     for name, values in columns.items():
         try:
             runs[name] = deque(_split_into_runs(values, is_strict=is_strict))
         except ColumnTypeError as error:
             raise BatchConversionError(f"column {name}: {error}") from error
+
     ends = {run.end for run in chain.from_iterable(runs.values())}
     for start, end in pairwise([0, *sorted(ends | {rows})]):
         arrays = []
@@ -163,9 +166,11 @@ def _is_homogeneous(values: Sequence[Any]) -> bool:
     classes = set(map(type, values)) - {type(None)}
     if len(classes) != 1:
         return not classes
+
     (kind,) = classes
     if kind in (str, float, bool, bytes, date, time, timedelta) or issubclass(kind, np.number | np.bool_):
         return True
+
     non_null = [value for value in values if value is not None]
     if kind is int:
         return type_of([min(non_null)]) == type_of([max(non_null)]) != "bigint"
@@ -175,6 +180,7 @@ def _is_homogeneous(values: Sequence[Any]) -> bool:
         return len(datetime_types(non_null)) == 1
     if kind is MapDict:
         return len({value.encoded_type for value in non_null}) == 1
+
     if kind is dict:
         return all(map(_is_homogeneous, _columns_of_dicts(non_null).values()))
     if kind in (list, tuple):

@@ -52,7 +52,8 @@ class Items(InputFormat):
         self._shared = list(shared)  # Append-only, so that earlier splits stay valid.
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Items, ((), self._shared)  # Tasks get the items through their splits.
+        # Tasks get the items through their splits.
+        return Items, ((), self._shared)
 
     @property
     def shared_code(self) -> Sequence[object]:
@@ -86,7 +87,8 @@ class Items(InputFormat):
         file = io.BytesIO()
         try:
             _ItemPickler(file, self._shared).dump((first, items))
-        except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
+        except Exception as error:
+            # Pickling runs user-defined __reduce__ and __getstate__ methods.
             if len(items) > 1:  # Name the item that fails.
                 for number, item in enumerate(items, first):
                     self._pickle(number, [item])
@@ -103,7 +105,8 @@ class _ItemSource(DataSource):
 
 
 def _shared_object(index: int) -> object:
-    raise NotImplementedError  # Never called: _ItemUnpickler replaces it with a lookup in `shared`.
+    # Never called: _ItemUnpickler replaces it with a lookup in `shared`.
+    raise NotImplementedError
 
 
 class _ItemPickler(pickle.Pickler):

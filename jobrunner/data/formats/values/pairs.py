@@ -164,7 +164,9 @@ def _with_tuples(value: Any, kind: ColumnType) -> object:
         return {name: _with_tuples(item, kind[name]) for name, item in value.items()}
     if isinstance(value, dict):
         value = value.values()
-    if kind[0] == "list":  # `kind` is ["list", item type], or else "tuple" followed by the type of each item.
+
+    # `kind` is ["list", item type], or else "tuple" followed by the type of each item.
+    if kind[0] == "list":
         return tuple(map(_with_tuples, value, repeat(kind[1])))
     return tuple(map(_with_tuples, value, kind[1:]))
 

@@ -100,7 +100,8 @@ def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
         try:
             check_types(*batch_schema)
         except ColumnTypeError:
-            map_columns(check_types, batch_schema)  # Check each column alone, to report all that fail.
+            # Check each column alone, to report all that fail.
+            map_columns(check_types, batch_schema)
             raise
     schema = batch_schema if declared is None else declared
     partition_by = () if format.open_sink().derives_partitions else format.partitioning()
@@ -155,16 +156,19 @@ class RowBuffer:
         self._format = format
         self._sink = format.open_sink()
         self._bytes_max = bytes_max
+
         self._directory_names = list(format.partitioning())
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
         if not self._sink.derives_partitions:
             self._partition_by = self._directory_names
         self._unseen_columns = set(self._partition_by)  # The partition columns that no row has had yet.
+
         self._text_encoder = self._sink.row_text_encoder()
         self._known_columns = self._sink.known_columns()  # Converts rows to the column types of an output table.
         self._declared_schema = format.row_schema()
         if planned and self._declared_schema is None and self._text_encoder is None:
             self._declared_schema = row_values.decode_arrow_schema(planned)
+
         self._declared_type: pa.StructType | None = None  # The declared schema as a type.
         self._types: ColumnType = {}
         if self._declared_schema is not None:
@@ -176,8 +180,10 @@ class RowBuffer:
             self._types = row_values.row_type(self._known_columns.type)
         if planned and self._text_encoder is not None:
             self._declare_text_columns(self._text_encoder, row_values.decode_arrow_schema(planned))
+
         self._can_stream = (bool(planned) or self._declared_schema is not None) and not self._directory_names
         self._streamed_tables: Iterable[pa.Table | pa.RecordBatch] | None = None  # `parts` consumes them.
+
         self._last_type: pa.StructType | None = None
         self._buffered: list[pa.StructArray] = []
         self._buffered_bytes = 0
@@ -205,7 +211,8 @@ class RowBuffer:
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add a non-empty list of rows, which `capture_rows` has copied from the user's objects."""
-        self._sink.adapt_rows(rows)  # The format may convert values in place.
+        # The format may convert values in place.
+        self._sink.adapt_rows(rows)
         self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         with as_bad_output():
             if self._text_encoder is None:
@@ -235,7 +242,8 @@ class RowBuffer:
             for column in row_values.capture_table(table):
                 if self._text_encoder is None:
                     self._add_column(column)
-                elif not len(column) and self._sink.shares_schema:  # Even an empty part must have all columns.
+                elif not len(column) and self._sink.shares_schema:
+                    # Even an empty part must have all columns.
                     self._add_text_fields(table.schema.names)
                 else:
                     self._add_as_text(self._text_encoder, column)
@@ -250,7 +258,8 @@ class RowBuffer:
 
     def _add_as_text(self, encoder: RowTextEncoder, column: pa.StructArray) -> None:
         for start in range(0, len(column), _CHUNK_ROWS_MAX):
-            chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])  # A slice would report the parent's size.
+            # A slice would report the parent's size.
+            chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])
             batch = pa.RecordBatch.from_struct_array(chunk)
             columns = encoder.encode_batch(batch, self._partition_by)
             for name in self._partition_by:
@@ -424,7 +433,8 @@ class RowBuffer:
             if size < bytes_min and len(pending) * len(schema) < _ARRAYS_MAX:
                 continue
             pending = join_batches(pending)
-            size = sum(map(size_of, pending))  # Joining removes padding and repeated dictionaries, so measure again.
+            # Joining removes padding and repeated dictionaries, so measure again.
+            size = sum(map(size_of, pending))
             if 2 * size >= bytes_min or len(pending) > 1:
                 yield from pending
                 pending = []
@@ -497,7 +507,9 @@ def _group_rows(keys: list[pa.Array]) -> tuple[Integers, Integers]:
             encoded = decoded(key).dictionary_encode(null_encoding="encode")
             codes = codes * len(encoded.dictionary) + numbers_of(encoded.indices)
             count *= len(encoded.dictionary)
-        if count > len(codes):  # Renumber the groups densely, so that the next multiplication cannot overflow.
+
+        # Renumber the groups densely, so that the next multiplication cannot overflow.
+        if count > len(codes):
             distinct, codes = np.unique(codes, return_inverse=True)
             count = len(distinct)
     order = np.argsort(codes.astype(np.min_scalar_type(count - 1)), kind="stable")  # Small types get a radix sort.

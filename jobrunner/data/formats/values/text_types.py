@@ -172,18 +172,23 @@ def _parse_values(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
         return conform(texts.cast(pa.float64()), data_type)
     if pa.types.is_decimal(data_type):
         return _parse_decimals(texts, data_type)
-    if pa.types.is_boolean(data_type) and (np.diff(_offsets(texts)) == 1).any():  # PostgreSQL writes t and f.
+
+    # PostgreSQL writes t and f.
+    if pa.types.is_boolean(data_type) and (np.diff(_offsets(texts)) == 1).any():
         texts = pc.replace_substring_regex(texts, "(?i)^t$", "1")
         return pc.replace_substring_regex(texts, "(?i)^f$", "0").cast(data_type)
+
     if pa.types.is_duration(data_type):
         return _parse_integers(texts, pa.int64()).cast(data_type)
     if pa.types.is_time(data_type):
-        if _any_match(texts, r"^..$"):  # Arrow accepts an hour alone.
+        # Arrow accepts an hour alone.
+        if _any_match(texts, r"^..$"):
             raise ValueError("a time has no minutes")
         timestamps = pc.binary_join_element_wise(text_scalar("1970-01-01"), texts, text_scalar("T"))
         return _parse_timestamps(timestamps, pa.timestamp(data_type.unit)).cast(data_type)
     if pa.types.is_timestamp(data_type):
         return _parse_timestamps(texts, data_type)
+
     if pa.types.is_nested(data_type):
         return column_of([json.loads(text or "null") for text in python_values(texts)], data_type)
     if isinstance(data_type, pa.BaseExtensionType):
@@ -225,7 +230,8 @@ def _parse_decimals(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
 def _is_lossy(texts: pa.Array, column: pa.Array) -> bool:
     """Return True if parsing has lost information, such as a leading zero, so that the type must not be inferred."""
     if pa.types.is_boolean(column.type):
-        return _any_match(texts, "^.$")  # 0, 1, t and f may mean something other than a boolean.
+        # 0, 1, t and f may mean something other than a boolean.
+        return _any_match(texts, "^.$")
     if pa.types.is_integer(column.type):
         return _has_plus_or_leading_zero(texts)
     if pa.types.is_floating(column.type):
@@ -238,7 +244,8 @@ def _has_plus_or_leading_zero(numbers: pa.Array) -> bool:
     offsets = _offsets(numbers)
     characters = np.frombuffer(numbers.buffers()[2], np.uint8)
     first = characters.take(offsets[:-1], mode="clip")
-    rows = np.flatnonzero(first <= ord("0"))  # The signs precede the digits in ASCII.
+    # The signs precede the digits in ASCII.
+    rows = np.flatnonzero(first <= ord("0"))
     if numbers.null_count:
         rows = rows[numbers_of(numbers.is_valid())[rows] == 1]
     signs = first[rows]

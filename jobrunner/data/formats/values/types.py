@@ -100,7 +100,9 @@ class _ColumnObserver:
         if self._writes_none_as_blank and self._has_none and merged in ("str", "bytes"):
             if self._has_blank:
                 return MIXED
-            return f"{merged}?"  # The "?" tells readers that an empty field is None, not an empty value.
+
+            # The "?" tells readers that an empty field is None, not an empty value.
+            return f"{merged}?"
         return merged
 
 

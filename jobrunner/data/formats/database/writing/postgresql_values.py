@@ -85,10 +85,12 @@ def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
     if match := _MODIFIERS.search(column.type):
         modifiers = list(map(int, match[1].split(",")))
     if type_name in _ARROW_TYPES:
-        return conform(values, _ARROW_TYPES[type_name], name)  # A checked cast, whose errors name the column.
+        return conform(values, _ARROW_TYPES[type_name], name)
     if type_name in _SERVER_PARSED_TYPES:
         return _convert_strings(values, name)
-    if type_name.rpartition(".")[2] in ("vector", "halfvec"):  # pgvector's schema may not be on the search path.
+
+    # pgvector's schema may not be on the search path.
+    if type_name.rpartition(".")[2] in ("vector", "halfvec"):
         return _format_vectors(values, name, *modifiers)
     if type_name not in _CONVERTERS:
         raise field_error(name, "jobrunner cannot write this type of column")
@@ -136,10 +138,13 @@ def _convert_numerics(values: pa.Array, name: str, precision: int | None = None,
 
 def _convert_strings(values: pa.Array, name: str, characters_max: int | None = None) -> pa.Array:
     strings = conform(values, pa.string(), name)
-    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # One scan for NUL is faster than one per value.
+    # One scan for NUL is faster than one per value.
+    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)
     if codes.min(initial=1) == 0 and pc.any(pc.match_substring(strings, "\0")).as_py():
         raise field_error(name, "a value has the character NUL, which PostgreSQL cannot store")
-    if characters_max is not None:  # The server would drop spaces beyond the limit.
+
+    # The server would drop spaces beyond the limit.
+    if characters_max is not None:
         longest = pc.max(pc.utf8_length(strings)).as_py() or 0
         if longest > characters_max:
             raise field_error(name, f"a value has {longest} characters")
@@ -154,7 +159,8 @@ def _convert_zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Arr
     """Validate times of day with a UTC offset. They are strings, because Arrow has no such type."""
     strings = conform(values, pa.string(), name)
     for text in python_values(strings.drop_null().unique()):
-        if not _ZONED_TIME.fullmatch(text):  # The server would add its own zone, or drop a date.
+        # The server would add its own zone, or drop a date.
+        if not _ZONED_TIME.fullmatch(text):
             raise field_error(name, f"{text!r:.100} is not a time with an offset, such as 12:00:00+01:00")
         if (fraction := _FRACTION.search(text)) and len(fraction[1]) > digits:
             raise field_error(name, f"{text} would be rounded to {digits} decimal places of a second")
@@ -175,7 +181,8 @@ def _format_intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
         seconds, fraction = divmod(abs(nanoseconds) // 1_000, 1_000_000)
         minutes, seconds = divmod(seconds, 60)
         hours, minutes = divmod(minutes, 60)
-        sign = "-" if nanoseconds < 0 else "+"  # With a sign on each part, IntervalStyle does not matter.
+        # With a sign on each part, IntervalStyle does not matter.
+        sign = "-" if nanoseconds < 0 else "+"
         return f"{months:+} months {days:+} days {sign}{hours}:{minutes:02}:{seconds:02}.{fraction:06}"
 
     def text_of_duration(microseconds: int) -> str:

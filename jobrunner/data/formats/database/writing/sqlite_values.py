@@ -66,6 +66,7 @@ def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
     affinity = _affinity(declared)
     if pa.types.is_null(values.type):
         return values
+
     if declared.startswith("JSON"):
         stored = texts.json_texts(values, name)
     elif match := _DECIMAL_TEXT.fullmatch(declared):
@@ -74,8 +75,9 @@ def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
         stored = texts.format_each(values, "{:f}".format)
     else:
         stored = _to_storage_class(values, name)
+
     if affinity == "TEXT" and stored.type != pa.binary():
-        return conform(stored, pa.string(), name)  # A checked cast, which never formats numbers as text.
+        return conform(stored, pa.string(), name)
     if affinity in ("INTEGER", "REAL"):
         return conform(stored, _AFFINITY_TYPES[affinity], name)
     if affinity == "NUMERIC" and stored.type == pa.string():
@@ -102,10 +104,12 @@ def _to_storage_class(values: pa.Array, name: str) -> pa.Array:
         return doubles
     if pa.types.is_decimal(data_type):
         return _decimals_to_numbers(values, name)
+
     if family(data_type) is Family.TEXT:
         return conform(values, pa.string(), name)
     if family(data_type) is Family.BYTES:
         return conform(values, pa.binary(), name)
+
     if is_nested(data_type):
         return texts.json_texts(values, name)
     if pa.types.is_duration(data_type):
@@ -149,6 +153,8 @@ def _format_decimals(values: pa.Array, name: str, *, precision: int, scale: int)
         number = Decimal(str(value))
         if not number.is_finite() or (number and number.adjusted() >= precision - scale):
             raise field_error(name, f"{value} does not fit")
-        return f"{number:z.{scale}f}"  # z drops the sign of a negative zero.
+
+        # z drops the sign of a negative zero.
+        return f"{number:z.{scale}f}"
 
     return texts.format_each(values, text_of)
