@@ -277,6 +277,7 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
             if path_of is not None:
                 path = path_of(winner, file)
             files.append(_part(winner, file, path))
+
     parts = [file for file in files if file.output == MAIN_OUTPUT]
     bad_record_parts = [file for file in files if file.output == BAD_RECORDS]
     named_parts = [file for file in files if file.output not in (MAIN_OUTPUT, *RESERVED_OUTPUTS)]
@@ -307,8 +308,10 @@ def _row_schemas(record: CommitRecord) -> list[OutputRowSchema]:
             columns[output] = header
             continue
         known_types = columns.get(output, {})
-        if not known_types and WHOLE_ROW not in header:  # WHOLE_ROW marks JSON Lines, which has no header.
-            known_types = dict.fromkeys(header, "null")  # The header determines the order of the columns.
+        # WHOLE_ROW marks JSON Lines, which has no header.
+        if not known_types and WHOLE_ROW not in header:
+            # The header determines the order of the columns.
+            known_types = dict.fromkeys(header, "null")
         columns[output] = merge_text_types(known_types, json.loads(types))
     return [OutputRowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
 
@@ -355,7 +358,8 @@ def listed_names(data: bytes) -> set[str]:
             values += value
     formats = manifest.get("formats", ())
     outputs = set()
-    if len(formats) > 1:  # With several outputs, each has a directory even if it has no parts.
+    # With several outputs, each has a directory even if it has no parts.
+    if len(formats) > 1:
         outputs = {f"{entry['output']}/" for entry in formats}
     return names | outputs | directories_of(names | outputs)
 
@@ -367,7 +371,8 @@ def listed_directories(names: Iterable[str]) -> set[str]:
 
 def _part(winner: Winner, file: OutputFile, path: str) -> Part:
     types = []
-    if not is_row_schema(file.schema):  # The types of rows are in `Manifest.row_schemas`.
+    # The types of rows are in `Manifest.row_schemas`.
+    if not is_row_schema(file.schema):
         types = msgspec.json.decode(file.schema or file.types or b"[]")
     return Part(
         name=file.file,
@@ -392,7 +397,8 @@ def check_files(winners: Sequence[Winner], *, where: str) -> None:
             raise CorruptData(f"{where}: partition {winner.partition} has two winners", url=where)
         partitions.add(winner.partition)
         for file in winner.files:
-            if file.count:  # This entry is a summary of several files; see listing.py.
+            if file.count:
+                # This entry is a summary of several files; see listing.py.
                 is_valid = is_inside(file.file)
             else:
                 is_valid = is_part_name(file.file) and file.file not in names

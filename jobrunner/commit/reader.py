@@ -93,7 +93,9 @@ class Output(NoPublicConstructor):
         types = self._manifest.columns_of(self.name)
         if types is not None:
             return list(types)
-        schema = self._planned_schema()  # A partitioned output without rows has no parts to take the columns from.
+
+        # A partitioned output without rows has no parts to take the columns from.
+        schema = self._planned_schema()
         if schema is None:
             return None
         return list(schema.names)
@@ -187,9 +189,9 @@ class Output(NoPublicConstructor):
         format = self.format
         if format is None or _matches_recorded_text_format(format, self._manifest, parts[0]):
             format = _format_of(self._manifest, parts[0])
-        cannot_hold_rows = (
-            self.columns is not None and not format.open_sink().writes_rows()
-        )  # Such rows are stored as JSON lines.
+
+        # Rows that the format cannot hold are stored as JSON lines.
+        cannot_hold_rows = self.columns is not None and not format.open_sink().writes_rows()
         if cannot_hold_rows:
             return output_format("jsonl")
         return format
@@ -270,29 +272,34 @@ class Output(NoPublicConstructor):
         """
         import pyarrow.dataset
 
-        parts = [part for part in self.parts if part.records]  # An empty part may have no columns.
+        # An empty part may have no columns.
+        parts = [part for part in self.parts if part.records]
         columns = self._manifest.columns_of(self.name)
         if columns and not self._format().is_text:
             parts = parts or self.parts
         if not parts:
             return pyarrow.dataset.dataset(pa.Table.from_batches([], self._schema_without_records()))
+
         url = self.url
         if is_local(url):
             url = f"file://{url}"
         with self._storage.applied():
             filesystem, root = open_filesystem(url)
+
         first = parts[0]
         compression = compression_of(first.name)
         if compression == "snappy":
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read Hadoop's Snappy files; use lines()")
         if compression and not self.path(first).endswith((".gz", ".bz2")):
             filesystem = _decompressing_filesystem(filesystem, first.name)
+
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
             options["format"] = self._pyarrow_dataset_format(first, columns)
         if "schema" not in options and not (columns and self._format().open_sink().shares_schema):
             options["schema"] = _arrow_schema(paths, options, columns or {})
+
         dataset = pyarrow.dataset.dataset(paths, **options)
         if columns and "=" in first.name:
             return _with_partitions(dataset, parts, columns)
@@ -349,6 +356,7 @@ def open_output(
     url = os.fspath(url)
     refuse_password(url, "output")
     output = canonical_url(url)
+
     success_path = f"{output}/{SUCCESS}"
     try:
         with open_input(success_path) as file:
@@ -357,10 +365,12 @@ def open_output(
         raise NoOutput(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from None
     except OSError as error:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
+
     manifest = decode_manifest(data, where=shown_url(success_path))
     _check_files_exist(output, manifest)
     if is_local(output):
         _check_links(output, manifest)
+
     if name not in manifest.outputs:
         names = [*manifest.outputs, BAD_RECORDS_NAME]
         raise SpecError(f"{shown_url(output)} has no output named {name!r}; its outputs are {', '.join(names)}")
@@ -443,10 +453,12 @@ def _corrected_type(inferred: "pa.DataType", recorded: ColumnType) -> "pa.DataTy
         return pa.struct(
             [field.with_type(_corrected_type(field.type, field_types.get(field.name))) for field in inferred]
         )
+
     if pa.types.is_list(inferred):
         if isinstance(recorded, list) and len(recorded) > 1:
             recorded = recorded[1]  # The type of the items.
         return pa.list_(_corrected_type(inferred.value_type, recorded))
+
     name = str(recorded).split()[0]
     if name in ("str", "datetime") and (pa.types.is_timestamp(inferred) or inferred in (pa.string(), pa.null())):
         return row_values.arrow_type(recorded)
@@ -478,6 +490,7 @@ def verify_output(url: str) -> VerifyReport:
         path = local_path(url)
     else:
         path = canonical_url(url)
+
     success_path = f"{path}/{SUCCESS}"
     try:
         with open_input(success_path) as file:
@@ -486,11 +499,13 @@ def verify_output(url: str) -> VerifyReport:
         return VerifyReport(path, problems=[f"{success_path} is missing: there is no committed output"])
     except CorruptData as error:
         return VerifyReport(path, problems=[error.message])
+
     problems = list(_manifest_problems(manifest))
     part_by_output = {part.output: part for part in manifest.files}
     has_lines = {output: _has_line_per_record(manifest, part) for output, part in part_by_output.items()}
     for part in manifest.files:
         problems += part_problems(path, part, counts_lines=has_lines[part.output])
+
     listed = {part.name for part in manifest.all_parts if not part.path}
     directories = listed_directories(listed)
     if len(manifest.outputs) > 1:
@@ -498,6 +513,7 @@ def verify_output(url: str) -> VerifyReport:
     for name in _visible_names(path, directories):
         if name not in listed:
             problems.append(f"{name} is not in the manifest")
+
     return VerifyReport(
         path,
         manifest.job,
@@ -524,7 +540,8 @@ def _names_in(path: str) -> list[str]:
     filesystem, root = open_filesystem(path)
     entries = filesystem.ls(root, detail=True)
 
-    def has_files(directory: str) -> bool:  # Some stores keep the empty directories of an output that was replaced.
+    # Some stores keep the empty directories of an output that was replaced.
+    def has_files(directory: str) -> bool:
         return any(entry["type"] != "directory" for entry in filesystem.find(directory, detail=True).values())
 
     names = (entry["name"] for entry in entries if entry["type"] != "directory" or has_files(entry["name"]))
@@ -544,7 +561,8 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
         if times > 1:
             yield f"{name} is listed {times} times"
     if manifest.row_schemas and any("/" in part.name for part in manifest.all_parts):
-        return  # In a partitioned or named output, a task without rows writes no file.
+        # In a partitioned or named output, a task without rows writes no file.
+        return
     for partition in sorted(set(range(max(winners, default=-1) + 1)) - winners.keys()):
         yield f"partition {partition} has no part"
 
@@ -583,6 +601,7 @@ def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]
         if is_local(full_path) and not stat.S_ISREG(os.lstat(full_path).st_mode):
             yield f"{part.name} is not a file"
             return
+
         size = lines = crc = 0
         with open_input(full_path) as file:
             while data := file.read(_READ_BYTES):
@@ -592,12 +611,15 @@ def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]
     except (FileNotFoundError, NotADirectoryError):
         yield f"{part.name} is missing"
         return
+
     if size != part.bytes:
         yield f"{part.name} has {size} bytes, not {part.bytes}"
+
     algorithm, _, digest = part.checksum.partition(":")
     if algorithm != "crc32":
         yield f"{part.name}: checksum {part.checksum!r} uses an unsupported algorithm"
     elif f"{crc:08x}" != digest:
         yield f"{part.name} has checksum {crc:08x}, not {digest}"
+
     if counts_lines and not compression_of(part.name) and lines != part.records:
         yield f"{part.name} has {lines} records, not {part.records}"

@@ -77,11 +77,14 @@ class DatabaseCommitter(OutputCommitter):
         table = named_table(format, request.url)
         if table.name.lower().startswith(RESERVED_PREFIX):
             raise SpecError(f"cannot write to {table}, because names that start with {RESERVED_PREFIX} are reserved")
+
         mode = format.mode
-        if request.is_trial:  # A trial (a run with `limit`) must not change a table, even one created while it runs.
+        # A trial (a run with `limit`) must not change a table, even one created while it runs.
+        if request.is_trial:
             mode = "error"
         table = resolve_table(address, table)
         target = DatabaseTarget(address=address, table=table, mode=mode, merge=format.open_sink().merge_rule())
+
         columns = None
         if database_exists(address):
             with session_for(address, table, f"write to {table}") as session:
@@ -90,11 +93,14 @@ class DatabaseCommitter(OutputCommitter):
                 if columns is not None:
                     session.check_writable(target)
                     if target.merge is not None:
-                        key_terms(session, target.merge)  # Raises unless the key columns have a unique index.
+                        # This raises an error unless the key columns have a unique index.
+                        key_terms(session, target.merge)
+
         if columns is not None and request.is_trial:
             raise SpecError(f"{table} exists in {address}, and {trial_refusal()}; choose another table")
         if columns is not None and mode == "error":
             raise SpecError(f"output: {table} exists in {address}; set mode to append, merge or overwrite")
+
         target = replace(target, columns=columns)
         return OutputTarget(cls.locate(request), "database", format=DatabaseOutput(target))
 
@@ -126,7 +132,8 @@ class DatabaseCommitter(OutputCommitter):
 
     def write_sentinel(self) -> None:
         try:
-            self._job.begin()  # Creates the staging area. A worker that sees it has reached the right database.
+            # Create the staging area. A worker that sees it has reached the right database.
+            self._job.begin()
         except (SpecError, OSError) as error:
             if not (isinstance(error, DatabaseError) and error.fields["is_transient"]):
                 with contextlib.suppress(OSError):
@@ -207,7 +214,8 @@ class DatabaseAttempt(AttemptFiles):
             self._sink.close()
         job = self._job
         size = _staging_request(job, lambda: job.staging().size(self._token))
-        if size != sum(file.bytes for file in files):  # Fail this attempt now, rather than the job at its commit.
+        # Fail this attempt now, rather than the job at its commit.
+        if size != sum(file.bytes for file in files):
             raise StorageFailed(f"{job.staging().location} has lost rows, as after a crash", url=job.address.url)
         self._is_sealed = True
         failpoint("database.attempt.written")

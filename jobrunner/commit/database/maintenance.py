@@ -21,9 +21,11 @@ class DatabaseLocation:
         address = self._address
         if not database_exists(address):
             return {}
+
         table = self._table and resolve_table(address, self._table)
         with session_for(address, TableName("", JOBS), "list the jobs") as session:
             schemas = [schema for schema in session.schemas_with_jobs() if table is None or schema == table.schema]
+
         jobs = {}
         for schema in schemas:
             with session_for(address, TableName(schema, JOBS), "list the jobs") as session:
@@ -80,7 +82,8 @@ class DatabaseLocation:
         return recovered
 
     def delete_lone_sentinel(self, job: JobId) -> None:
-        self.discard(job)  # A database has no separate sentinel: workers look for the job's staging area.
+        # A database has no separate sentinel: workers look for the job's staging area.
+        self.discard(job)
 
 
 _OUTCOMES = {JobRowState.COMMITTED: RecoveryOutcome.PUBLISHED, JobRowState.ABORTED: RecoveryOutcome.WITHDRAWN}

@@ -65,9 +65,11 @@ class SqlMerge:
         )
         if not duplicate_keys:
             return
+
         if self._rule.sequence_by is None:
             fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
             raise SpecError(f"the key {self._key_text(duplicate_keys[0])} occurs twice in the new rows; {fix}")
+
         row_id = session.row_id
         ranked = f"""(
             SELECT {row_id} AS own, first_value({row_id}) OVER by_key AS winner, rank() OVER by_key AS place
@@ -84,6 +86,7 @@ class SqlMerge:
                 f"two new rows with the key {self._key_text(tied[0])} tie in {self._rule.sequence_by!r}, but differ; "
                 "remove one, or choose a sequence_by that tells them apart"
             )
+
         session.run(f"DELETE FROM {self._new_rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
 
     def _check_key_formats(self) -> None:
@@ -114,18 +117,21 @@ class SqlMerge:
         if self._rule.sequence_by is not None:
             stored_sequence = self._sequence_sql("stored")
             new_row_wins += f" AND ({stored_sequence} IS NULL OR {self._sequence_sql('given')} >= {stored_sequence})"
+
         delete = ""
         if self._rule.delete_if is not None:
             delete = f"""
                 DELETE FROM {table} WHERE ({", ".join(self._keys)}) IN (
                     SELECT {self._key_sql("given")} FROM {self._new_rows} AS given, {table} AS stored
                     WHERE {new_row_wins} AND {is_deletion})"""
+
         update = ""
         if self._value_names:
             update = f"""
                 UPDATE {table} AS stored SET {", ".join(f"{name} = given.{name}" for name in self._value_names)}
                 FROM {self._new_rows} AS given
                 WHERE {new_row_wins} AND NOT {is_deletion} AND {self._differs_from("stored")}"""
+
         # The sort finds all missing rows before the first is inserted. Otherwise a query plan made for an empty table
         # might scan the growing table once for each row.
         insert = f"""

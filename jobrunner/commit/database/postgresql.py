@@ -120,7 +120,7 @@ class PostgresSession(DatabaseSession):
         self.connection.close()
 
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
-        return self.run(self.expand_template(template), *values)  # Fills in table names, such as {table}.
+        return self.run(self.expand_template(template), *values)
 
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         """Run a statement in the open transaction, or else in a new transaction, and return its rows."""
@@ -164,7 +164,7 @@ class PostgresSession(DatabaseSession):
         return TableStaging(self.table.schema, job, lambda: contextlib.nullcontext(self))
 
     def schemas_with_jobs(self) -> list[str]:
-        return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]  # JOBS is the table that records commits.
+        return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]
 
     def create_jobs_table(self) -> None:
         if self.table.schema not in self.schemas_with_jobs():
@@ -184,6 +184,7 @@ class PostgresSession(DatabaseSession):
     def check_writable(self, target: DatabaseTarget) -> None:
         is_overwrite = target.mode == "overwrite"
         [(is_table, has_policies, may_insert, may_delete, may_merge)] = self.execute(_TABLE_PERMISSIONS, self.table.sql)
+
         if not is_table:
             raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
         if has_policies:
@@ -196,6 +197,7 @@ class PostgresSession(DatabaseSession):
             raise SpecError(f"{self.table} has the rule {rules[0][0]}, which a merge cannot apply; make it a trigger")
         if (is_overwrite or (target.merge and target.merge.delete_if)) and not may_delete:
             raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
+
         if is_overwrite and (dependents := self.execute(_CASCADING_TABLES, self.table.sql)):
             raise self.cascade_error(dependents[0][0])
         if is_overwrite and (without_identity := self.execute(_WITHOUT_REPLICA_IDENTITY, self.table.sql)):
@@ -241,7 +243,9 @@ class PostgresSession(DatabaseSession):
             self.run(f"CREATE TABLE {self.table.sql} ({table_definition(columns, key)})")
         except _CREATE_CONFLICTS as error:
             raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
-        if not key:  # A replicated table rejects DELETE unless it has a replica identity.
+
+        # A replicated table rejects DELETE unless it has a replica identity.
+        if not key:
             self.execute("ALTER TABLE {table} REPLICA IDENTITY FULL")
 
     def has_rows(self) -> bool:
@@ -323,7 +327,8 @@ class TableStaging:
             return session.exists(self._name)
 
     def open_new(self, token: int, send: Send) -> WritableFile:  # `send` runs a request with retries.
-        if not send(lambda: self.put(token, 0, b"")):  # The empty chunk 0 reserves the token.
+        # The empty chunk 0 reserves the token.
+        if not send(lambda: self.put(token, 0, b"")):
             raise FileExistsError(errno.EEXIST, "the part exists", self.location)
         return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
 

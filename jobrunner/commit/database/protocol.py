@@ -224,7 +224,8 @@ class DatabaseJob:
         try:
             return self.retrying("write to", run)
         except (CommitRefused, SpecError, OSError) as error:
-            with contextlib.suppress(SpecError):  # Another publisher may have committed and cleaned up.
+            # Another publisher may have committed and cleaned up.
+            with contextlib.suppress(SpecError):
                 if stored := self.stored_commit(None):
                     return stored
             if isinstance(error, CommitRefused):
@@ -238,34 +239,41 @@ class DatabaseJob:
     ) -> Commit:
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
+
         # PostgreSQL empties an unlogged table when it recovers from a crash, so a finished part may be gone.
         sizes = staging.sizes()  # By the fencing token of the attempt that wrote each part.
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
                 raise self._lost_rows_error(winner)
+
         nonempty_parts = [winner for winner in parts if winner.files[0].records]
         columns = self._columns_of(staging, nonempty_parts or parts)
+
         # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
         # overwrite also excludes writers: its DELETE would miss their uncommitted rows, which would stay in the table.
         # A merge excludes them too, or it could insert a key that another transaction is inserting.
         existing_columns = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
         stored_columns = [column for column in columns if target.stores(column.name)]
         self._store_commit(session, commit, is_new_table=existing_columns is None)
+
         if existing_columns is None:
             self._create(session, target, stored_columns)
         else:
             self._check_table(target, stored_columns, existing_columns)
             session.check_writable(target)
             if target.mode == "overwrite":
-                session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
+                # After TRUNCATE, older snapshots would see an empty table.
+                session.execute("DELETE FROM {table}")
                 if session.has_rows():
                     raise self._refusal("a trigger or a rule prevented deleting all rows; append, or disable it")
+
         if not nonempty_parts:
             return commit
         blocks = (block for winner in nonempty_parts for block in self._blocks(staging, winner, columns))
         if target.merge is None:
             session.insert(self.table, columns, blocks)
             return commit
+
         rows = SqlMerge(session, target.merge, columns).apply(blocks)
         report = replace(commit.report, rows_inserted=rows.insert, rows_updated=rows.update, rows_deleted=rows.delete)
         merged = replace(commit, report=report)
@@ -274,7 +282,8 @@ class DatabaseJob:
 
     def _store_commit(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
-        if is_new_table:  # If an earlier table of this name was dropped, the keys of its jobs may be committed again.
+        # If an earlier table of this name was dropped, the keys of its jobs may be committed again.
+        if is_new_table:
             session.execute("UPDATE {jobs} SET job_key = NULL WHERE table_name = $1 AND job_key <> ''", self.table.name)
         key = None
         if commit.key is not None:
@@ -285,7 +294,8 @@ class DatabaseJob:
         session.execute("UPDATE {jobs} SET job_key = $2, record = $3 WHERE job = $1", self.job, key, record)
 
     def _create(self, session: DatabaseSession, target: DatabaseTarget, columns: Sequence[TargetColumn]) -> None:
-        if target.columns is not None:  # The table existed when the job was planned.
+        if target.columns is not None:
+            # The table existed when the job was planned.
             raise self._refusal("the table was dropped while the job ran")
         if not columns:
             fix = "create the table first, or give the dataset a schema"

@@ -70,7 +70,8 @@ class SqliteSession(DatabaseSession):
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
-        self.execute("BEGIN EXCLUSIVE")  # Waits for readers now, instead of after all the work.
+        # Wait for readers now, instead of after all the work.
+        self.execute("BEGIN EXCLUSIVE")
         with self._connection:
             self.execute("PRAGMA defer_foreign_keys = ON")
             yield
@@ -83,7 +84,8 @@ class SqliteSession(DatabaseSession):
         return DirectoryStaging(self._address, job)
 
     def schemas_with_jobs(self) -> list[str]:
-        return ["" for _ in self.execute(_RELATION_TYPE, JOBS)]  # SQLite has one schema, which we call "".
+        # SQLite has one schema, which we call "".
+        return ["" for _ in self.execute(_RELATION_TYPE, JOBS)]
 
     def create_jobs_table(self) -> None:
         # Table names are case-insensitive in SQLite.
@@ -109,7 +111,8 @@ class SqliteSession(DatabaseSession):
         pass  # SQLite has no replication.
 
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
-        return self.columns()  # The transaction has locked the whole file.
+        # The transaction has locked the whole file.
+        return self.columns()
 
     def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None:
         self._connection.execute(f"CREATE TABLE {self.table.sql} ({table_definition(columns, key)})")
@@ -146,7 +149,8 @@ class SqliteSession(DatabaseSession):
         type_queries = (
             f"{select_is_number}{table.sql} WHERE {name} NOT IN (0, '')" for table in (self.table, self.temporary_table)
         )
-        if len(self.run(" UNION ".join(type_queries))) > 1:  # A numeric time may be in seconds, milliseconds or days.
+        # A numeric time may be in seconds, milliseconds or days.
+        if len(self.run(" UNION ".join(type_queries))) > 1:
             raise SpecError(f"{column.name!r} would have times as both numbers and text; convert them to one spelling")
         return f"jobrunner_time({value})"
 
@@ -156,7 +160,8 @@ class SqliteSession(DatabaseSession):
 
     def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         order = list(statements)
-        if self.execute(_SELF_CASCADING, self.table.name):  # Move child rows before their old parent is deleted.
+        # Move child rows before their old parent is deleted.
+        if self.execute(_SELF_CASCADING, self.table.name):
             order = [statements.update, statements.delete, statements.insert]
         counts = {statement: self._connection.execute(statement).rowcount for statement in order if statement}
         return MergeSteps(*(counts.get(statement, 0) for statement in statements))

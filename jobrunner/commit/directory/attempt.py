@@ -107,7 +107,8 @@ class OutputWriter:
         """Close the file and discard the buffer. Idempotent."""
         if not self.closed:
             self.closed = True
-            self._buffer = bytearray()  # After a failed write, a memoryview may still lock the old buffer.
+            # After a failed write, a memoryview may still lock the old buffer.
+            self._buffer = bytearray()
             self._sink.close()
 
     def describe(self, output: str) -> OutputFile:
@@ -140,7 +141,8 @@ def finishing_in_background() -> Iterator[Callable[[OutputWriter], None]]:
             oldest.result()
         pending.append((pool.submit(file.finish), file.bytes))
 
-    with ThreadPoolExecutor(REQUESTS_MAX, "sync") as pool:  # It starts threads only as they are needed.
+    # The pool starts threads only as they are needed.
+    with ThreadPoolExecutor(REQUESTS_MAX, "sync") as pool:
         yield finish
         for future, _ in pending:
             future.result()
@@ -187,7 +189,8 @@ class AttemptFiles(ABC):
 
     def __exit__(self, *exc: object) -> None:
         if not self._is_sealed:
-            with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
+            # Do not mask the original error; cleanup deletes the rest.
+            with contextlib.suppress(OSError):
                 self.discard()
 
 

@@ -49,27 +49,33 @@ def check_placement(output: str, inputs: Iterable[str]) -> None:
     """Raise SpecError if a directory cannot be created at this path, or overlaps the inputs or other data."""
     _check_inputs(output, inputs)
     _check_parent(output)
-    refuse_nested(output)  # It must not be inside another output or a table.
+    # The output must not be inside another output or a table.
+    refuse_nested(output)
 
 
 def _check_existing(output: str, mode: FileMode) -> None:
     if os.path.lexists(output) and not os.path.isdir(output):
         raise SpecError(f"output: {output} is a file; expected a directory that is absent or empty")
-    if os.path.ismount(output):  # A rename cannot replace a mount point.
+    # A rename cannot replace a mount point.
+    if os.path.ismount(output):
         raise SpecError(f"output: {output} is a mount point, which cannot be replaced; use a subdirectory")
+
     try:
         current = inspect_output(output, PosixDisk())
     except OSError as error:
         raise SpecError(f"output: cannot inspect {output}: {error.strerror}") from error
+
     if current.job is not None and mode != "error":
         if not os.access(output, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {output}, which is needed to replace it")
         refuse_foreign_files(find_foreign_files(output, PosixDisk()), output)
         return
+
     if current.is_free:
         return
     if current.job is not None:
         raise SpecError(describe_existing(output, current))
+
     hint = ""
     if mode != "error":
         hint = f"; {option('mode', mode)} replaces only jobrunner outputs"

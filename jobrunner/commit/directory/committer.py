@@ -126,7 +126,9 @@ class DirectoryCommitter(OutputCommitter):
         self.prove_access()
         with verify_access_on_refusal(self):
             self._retry.run(action, step="set up", url=self.paths.output)
-        self.prove_access()  # A mount can disappear during the setup.
+
+        # A mount can disappear during the setup.
+        self.prove_access()
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> DirectoryAttempt:
         return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)

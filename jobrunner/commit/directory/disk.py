@@ -89,7 +89,8 @@ class FileSink:
 
     def close(self) -> None:
         if self._thread is not None:
-            self._thread.shutdown()  # The thread must finish before the descriptor number can be reused.
+            # The thread must finish before the descriptor number can be reused.
+            self._thread.shutdown()
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -182,7 +183,8 @@ class PosixDisk:
             os.close(descriptor)
 
     def remove_tree(self, path: str) -> None:
-        with contextlib.suppress(OSError):  # rmtree cannot delete an empty directory that only its owner may list.
+        # rmtree cannot delete an empty directory that only its owner may list.
+        with contextlib.suppress(OSError):
             os.rmdir(path)
             return
         for _ in range(_ROUNDS_MAX):
@@ -230,7 +232,8 @@ def _holds_only(list_entries: Callable[[str], list[str]], path: str, names: list
 
 
 def _sync_if_allowed(disk: Disk, path: str) -> None:
-    with contextlib.suppress(PermissionError):  # A writable but unreadable directory cannot be synced.
+    # A writable but unreadable directory cannot be synced.
+    with contextlib.suppress(PermissionError):
         disk.sync_directory(path)
 
 

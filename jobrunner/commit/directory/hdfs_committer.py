@@ -41,7 +41,8 @@ class RenameCommitter(DirectoryCommitter):
         output = canonical_url(url)
         check_store_url(output)
         store, path = open_store(output)
-        if store.list_files(f"{path}/{ROOT}"):  # Only the object store protocol creates this directory.
+        # Only the object store protocol creates this directory.
+        if store.list_files(f"{path}/{ROOT}"):
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
         return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # False is safe on any server.

@@ -63,7 +63,9 @@ class RenameDisk:
     def rename(self, source: str, target: str) -> None:
         if not self._can_replace:
             self._clear_target(source, target)
-        for _ in range(_TRIES):  # Retrying is safe, because the source can be moved only once.
+
+        # Retrying is safe, because the source can be moved only once.
+        for _ in range(_TRIES):
             result = rename_over_empty(self._tree, source, target)
             if result is not RenameResult.NOTHING:
                 break
@@ -83,7 +85,8 @@ class RenameDisk:
         except OSError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
-            self._tree.delete(source)  # The target exists and has the same content.
+            # The target exists and has the same content.
+            self._tree.delete(source)
 
     def write_new(self, path: str, data: bytes) -> None:
         write_and_close(self.open_new(path), data)

@@ -51,7 +51,8 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def discard(self, job: JobId) -> None:
         paths = staging_paths_at(self.path, job)
         if self._is_published(paths):
-            self.disk.sync_directory(paths.parent)  # Make the new output durable before deleting the old output.
+            # Make the new output durable before deleting the old output.
+            self.disk.sync_directory(paths.parent)
             clean_up(paths, self.disk)
             return
         if self._is_decided(paths):
@@ -80,7 +81,8 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
         return recover(self.path, disk=self.disk)
 
     def recover_key(self, key: str) -> None:
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # There is no parent, or a job has ended.
+        # There is no parent, or a job has ended.
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             for _, paths in sorted(_staging_paths_by_job(self.path, self.disk).items()):
                 if self._decided_key(paths) == key:
                     _recover_job(paths, self.disk, RETRY)
@@ -166,9 +168,11 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
                 paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"{paths.staging} has no COMMIT.json"
             )
         return _finish_trash(paths, disk)
+
     record = decode_record(disk.read(paths.record), where=paths.record)
     if record.job != paths.job:
         raise CorruptData(f"{paths.record} belongs to {record.job}", url=paths.record)
+
     # As in the publisher, read `final` before the output, because the job's own cluster may be publishing right now.
     instance = find_instance(paths, disk)
     was_published = instance is not None and disk.stat(instance.final) is None
@@ -176,13 +180,17 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     if was_published and current_job != paths.job:
         clean_up(paths, disk)
         return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED, "and replaced or removed since")
+
     refusal = refuse_if_older(record, current_job, output=paths.output, staging=paths.staging)
     if refusal is not None:
         return refusal
-    try:  # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.
+
+    # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.
+    try:
         retry.run(Publisher(paths, record, disk).publish, step="publish", url=paths.output)
     except CommitRefused as error:
         return RecoveryResult(paths.job, paths.output, RecoveryOutcome.REFUSED, error.message)
+
     clean_up(paths, disk)
     return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED)
 

@@ -176,7 +176,8 @@ def is_sentinel(name: str) -> bool:
 def hidden_name(name: str) -> str:
     """Return a slash-free name for an output file that `*.parquet`, `*.csv*` and `part-*` do not match."""
     directory, _, file = name.rpartition("/")
-    if "=" in directory:  # Partition paths may be too long, or collide after the replacements below.
+    # Partition paths may be too long, or collide after the replacements below.
+    if "=" in directory:
         directory_hash = hashlib.sha256(directory.encode()).hexdigest()[:32]
         name = f"{directory_hash}/{file}"
     flat_name = name.replace("/", _SEPARATOR).replace(".", "_")

@@ -86,14 +86,17 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
         return OutputState(is_free=True)
     if not is_directory(status):
         return OutputState()
+
     success_path = os.path.join(path, SUCCESS)
-    for _ in range(2):  # The output may be published between the read and the listing.
+    # The output may be published between the read and the listing.
+    for _ in range(2):
         try:
             return OutputState(manifest=decode_manifest(disk.read(success_path), where=success_path))
         except (CorruptData, IsADirectoryError):
             return OutputState()
         except (FileNotFoundError, NotADirectoryError):
             pass
+
         try:
             if not disk.list(path):
                 return OutputState(is_free=True)
@@ -151,7 +154,7 @@ class Publisher:
         if self._record.mode != "error":
             # This must follow the sync. If a power failure undid the rename, a retraction would restore an old output
             # whose files had hidden names.
-            hide_replaced_output(self._paths, self._disk)  # Renames its files, so that globs do not match them.
+            hide_replaced_output(self._paths, self._disk)
         failpoint("commit.publish.reported")
 
     def _publish_once(self) -> bool:
@@ -161,6 +164,7 @@ class Publisher:
         instance = find_instance(self._paths, self._disk)
         has_final = instance is not None and self._disk.stat(instance.final) is not None
         current = inspect_output(self._paths.output, self._disk)
+
         if current.job == self._paths.job:
             return True
         if instance is None:
@@ -168,16 +172,19 @@ class Publisher:
             raise CommitRefused(message, url=self._paths.output)
         if not has_final:
             return self._refuse_if_removed()
+
         self._refuse_unless_free(current)
         self._read_listings(instance)
         if current.manifest is not None:
             refuse_dropped_partitions(self._record, current.manifest.files)
+
         # Write COMMIT.json before moving anything. If the whole cluster is lost while the old output is moved away,
         # `recover` needs the list of winners to put the new output in its place.
         self._write_record()
         self._fill_final(instance)
         if self._record.mode != "error" and not self._move_old_output(current, instance):
             return False
+
         failpoint("commit.publish.before")
         # This rename is the commit. It consumes the only `final`, so a publisher that wakes up late cannot repeat it.
         # It also fails if the target is not empty, so an output that another cluster has just published survives.
@@ -291,6 +298,7 @@ class Publisher:
                 self._refuse_if_still_there(current.job)
                 return False
             failpoint("commit.replace.moved")
+
             # A rename takes whatever is at the path, and a user or another cluster may have replaced the output since
             # we inspected it. Check what was really moved, because cleanup is going to delete it.
             moved = inspect_output(instance.old, self._disk)
@@ -299,6 +307,7 @@ class Publisher:
                 raise CommitRefused(message, url=self._paths.output)  # Retraction restores it.
             refuse_same_key(self._record, moved.manifest)
             return True
+
         # A paused publisher may have seen an old output that has since been deleted. If old/output stayed free, that
         # publisher would wake up and move this job's own output there. A rename replaces an empty directory, so the
         # placeholder directory must not be empty.
@@ -339,7 +348,8 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
     is durable. `prove_access` raises if this host cannot see the job's storage.
     """
     is_published = _retract_once(paths, disk)
-    if is_published is None:  # Either the job's files were deleted, or a mount was missing.
+    if is_published is None:
+        # Either the job's files were deleted, or a mount was missing.
         prove_access()
         is_published = _retract_once(paths, disk)
         prove_access()

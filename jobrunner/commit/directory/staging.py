@@ -48,7 +48,8 @@ def delete_sentinel(paths: StagingPaths, disk: Disk) -> bool:
     """Delete the sentinel. Return False if there was none."""
     path = find_sentinel(paths, disk)
     if path is not None:
-        with contextlib.suppress(PermissionError):  # In a sticky directory, such as /tmp, only its owner may delete it.
+        # In a sticky directory, such as /tmp, only its owner may delete it.
+        with contextlib.suppress(PermissionError):
             disk.remove_tree(path)
     return path is not None
 
@@ -71,7 +72,8 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     mkdir_if_missing(disk, paths.staging)
     try:
         _create_subdirectories(paths, disk, tested)
-    except FileNotFoundError as error:  # Do not retry, since that would recreate the directory after cleanup.
+    except FileNotFoundError as error:
+        # Do not retry, since that would recreate the directory after cleanup.
         raise staging_gone(paths, disk) from error
     disk.sync_directory(paths.parent)
     failpoint("commit.setup.after")
@@ -149,7 +151,8 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
             continue
         is_unpublished = True
         if isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent):
-            continue  # Publishers create no symlinks. Following this link could move another user's directory.
+            # Publishers create no symlinks. Following this link could move another user's directory.
+            continue
         is_occupied = bool(disk.list(os.path.dirname(instance.old)))
         if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):  # A placeholder means no old output.
             if not rename_unless_occupied(disk, instance.old, paths.output):
@@ -204,7 +207,9 @@ def _hide_entry(path: str, disk: Disk) -> list[str]:
     is_hidden = name.startswith("_") and name.endswith(HIDDEN_SUFFIX)
     if is_hidden or name in (SUCCESS, PLACEHOLDER):
         return []
-    is_part = name.startswith("part-") and "=" not in name  # Judging by name saves a request for each part.
+
+    # Judging by name saves a request for each part.
+    is_part = name.startswith("part-") and "=" not in name
     if not is_part and is_directory(disk.stat(path)):
         return [os.path.join(path, entry) for entry in disk.list(path)]
     with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.

@@ -77,7 +77,9 @@ class LakehouseCommitter(OutputCommitter):
     def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         assert isinstance(request.format, LakehouseFormat)
         address = request.format.open_sink().address(request.url)
-        open_table(address)  # Imports the library, which threads should not do concurrently.
+
+        # Import the library now, because threads should not do so concurrently.
+        open_table(address)
         return [lambda: planned_snapshot(address), lambda: probe_location(probe_create, request.url, request.inputs)]
 
     @classmethod
@@ -97,6 +99,7 @@ class LakehouseCommitter(OutputCommitter):
         format = request.format
         assert isinstance(format, LakehouseFormat)
         address = format.open_sink().address(request.url)
+
         with table_errors("write to", address):
             snapshot = planned_snapshot(address)
             if snapshot and format.mode in (*OVERWRITE_MODES, "merge"):
@@ -105,8 +108,10 @@ class LakehouseCommitter(OutputCommitter):
                 location = snapshot.location
             else:
                 location = open_table(address).new_location()
+
             mode = format.mode
-            if request.is_trial:  # A trial (a run with `limit`) must not change a table, even one created meanwhile.
+            # A trial (a run with `limit`) must not change a table, even one created meanwhile.
+            if request.is_trial:
                 mode = "error"
             # A placeholder is a table that was created only to record that a job aborted.
             if snapshot and mode == "error" and not snapshot.is_placeholder():
@@ -115,10 +120,12 @@ class LakehouseCommitter(OutputCommitter):
                 modes = [name for name in ("append", "merge", *OVERWRITE_MODES) if name in address.sink.modes]
                 choices = " or ".join(filter(None, [", ".join(modes[:-1]), *modes[-1:]]))
                 raise SpecError(f"output: {address} exists; set mode to {choices}")
+
             layout = None
             if snapshot:
                 layout = snapshot.layout(format.mode)
             overwrites_input = format.mode in OVERWRITE_MODES and location in _input_locations(request)
+
         version = snapshot.version if snapshot else None
         target = LakehouseTarget(
             address=address,
@@ -128,6 +135,7 @@ class LakehouseCommitter(OutputCommitter):
             read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
         )
+
         derived_schema = None
         if request.schema:
             derived_schema = row_values.decode_arrow_schema(request.schema)
@@ -136,13 +144,16 @@ class LakehouseCommitter(OutputCommitter):
         if rule is not None and declared_schema is not None:
             declared_schema = rule.stored_schema(declared_schema)
         target = plan_layout(target, declared=declared_schema, derived=derived_schema)
-        if target.rows is not None:  # The schema of the rows is known in advance.
+        if target.rows is not None:
+            # The schema of the rows is known in advance.
             check_creatable(address, written_layout(target, ()))
+
         merge_files = b""
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)
             if rule is not None and not request.is_trial:
                 target, merge_files = plan_merge(target, rule, snapshot)
+
         output = LakehouseOutput(target, hints_of(format).checked_columns)
         return OutputTarget(location, "table", format=output, merge_files=merge_files, table_version=version)
 
@@ -156,7 +167,8 @@ class LakehouseCommitter(OutputCommitter):
         address = request.format.open_sink().address(request.url)
         location = TableLocation(cls.locate(request))
         if not request.needs_lock:
-            location.recover_key(address, key)  # Finish any interrupted commit of an earlier run with this key.
+            # Finish any interrupted commit of an earlier run with this key.
+            location.recover_key(address, key)
         return location.find_commit(address, key)
 
     @classmethod
@@ -207,7 +219,8 @@ class LakehouseCommitter(OutputCommitter):
 
     def set_up(self) -> None:
         self.prove_access()
-        try:  # Fail before any work, instead of at the commit.
+        # Fail before any work, instead of at the commit.
+        try:
             require_extras([self._target.address.sink.format], where="on this worker")
             if self._target.address.sink.has_catalog and not self._target.address.catalog_file:
                 with table_errors("open, on this worker,", self._target.address):
@@ -217,12 +230,15 @@ class LakehouseCommitter(OutputCommitter):
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "LakehouseAttempt":
         job = self._job
-        if is_local(self._directory.url):  # If the mount is missing, `claim` must not create directories.
+        # If the mount is missing, `claim` must not create directories.
+        if is_local(self._directory.url):
             job.check_gate()
         claim = f"{job.staging}/attempts/{token}"
-        is_new = self._directory.claim(claim)  # Only the first run of this attempt can create the file.
+        # Only the first run of this attempt can create the file.
+        is_new = self._directory.claim(claim)
         try:
-            job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
+            # Cleanup may have deleted the claim of an earlier run of this attempt.
+            job.check_gate()
         except StagingGone:
             self._directory.delete(claim)
             self._directory.prune(job.staging)
@@ -232,7 +248,7 @@ class LakehouseCommitter(OutputCommitter):
         return LakehouseAttempt(job, token)
 
     def publish(self, winners: Winners) -> RunReport:
-        record = record_of(self._plan, winners)  # The commit record, which lists the winners' files.
+        record = record_of(self._plan, winners)
         report = report_of(record)
         if self._is_empty_first_load(report):
             self.prove_access()
@@ -252,7 +268,8 @@ class LakehouseCommitter(OutputCommitter):
 
     def stored_commit(self) -> Commit | None:
         key = self._plan.output.key
-        with mandatory_step(self._plan.output.url):  # Errors become StorageFailed, so the masters repeat the task.
+        # Errors become StorageFailed, so the masters repeat the task.
+        with mandatory_step(self._plan.output.url):
             commit = self._job.stored_commit()
             if commit is not None or key is None:
                 return commit
@@ -297,7 +314,8 @@ class LakehouseAttempt(AttemptFiles):
         self._job.directory.sync_names(self._paths)
         # With many or partitioned files, store their list and report only summaries to the masters.
         files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
-        self._job.check_gate()  # If cleanup has finished, this attempt must delete its own files.
+        # If cleanup has finished, this attempt must delete its own files.
+        self._job.check_gate()
         self._is_sealed = True
         failpoint("table.attempt.written")
         return files

@@ -138,12 +138,14 @@ class _Compaction:
         if skipped := len(scan.files) - len(partitions):
             features = self._sink.uncompactable_features
             logger.warning("%s: another engine must compact %d files with %s", self._address, skipped, features)
+
         groups = list(_file_groups(scan.files, partitions))
         files_to_copy = [file for files in groups for file in files]
         manifests = manifests_of(self._directory.url, files_to_copy)
         # Once corrupt data is rewritten, `verify` can no longer detect it.
         if problems := file_problems(self._directory.url, files_to_copy, manifests):
             raise CorruptData(f"cannot compact {self._address}: {problems[0]}", url=self._directory.url)
+
         try:
             for files in groups:
                 new_file = self._write(replace(scan, files=files), partitions[files[0].url])
@@ -153,9 +155,11 @@ class _Compaction:
         finally:
             with suppress(OSError):
                 self._directory.delete(*(set(self._job.written_files()) - self._sent_paths))
-                self._job.prune()  # Removes empty directories and unfinished uploads.
+                self._job.prune()
+
         if len(self._transactions) > 1:
             load_snapshot(self._address).delete_unapplied(self._job.job, self._transactions)
+
         removed_count = len(self._change.removed)
         if removed_count < sum(len(files) for _, files in self._written):
             logger.warning("another writer has changed %s, so small files may remain", self._address)
@@ -169,7 +173,8 @@ class _Compaction:
         with closing(OutputWriter(self._directory.open_new(path), path)) as file:
             with closing(DataFileWriter(cast(BinaryIO, file), self._schema, _codec(scan.files))) as writer:
                 for batch in read_scan(scan.select(float_columns)) if float_columns else ():
-                    writer.record_nan_columns(batch)  # Columns with NaN must get no min/max statistics.
+                    # Columns with NaN must get no min/max statistics.
+                    writer.record_nan_columns(batch)
                 for batch in _row_groups(read_scan(scan)):
                     columns = [conform(batch[field.name], field.type, field.name) for field in self._schema]
                     writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=self._schema))

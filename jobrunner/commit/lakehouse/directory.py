@@ -67,7 +67,8 @@ class _LocalDirectory:
     def exists(self, path: str) -> bool:
         parent, name = os.path.split(f"{self.url}/{path}")
         try:
-            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))  # Makes an NFS client discard its cached lookups.
+            # Make an NFS client discard its cached lookups.
+            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))
             return self._disk.stat(f"{parent}/{name}") is not None
         except (FileNotFoundError, NotADirectoryError):
             return False
@@ -108,7 +109,8 @@ class _LocalDirectory:
 
     def sync_names(self, paths: Iterable[str]) -> None:
         for directory in sorted({parent for path in paths for parent in _parents(path)}, reverse=True):
-            with contextlib.suppress(FileNotFoundError):  # The job has ended, which the caller detects.
+            # The job has ended, which the caller detects.
+            with contextlib.suppress(FileNotFoundError):
                 self._disk.sync_directory(f"{self.url}/{directory}")
 
     def files(self, directory: str) -> list[str]:

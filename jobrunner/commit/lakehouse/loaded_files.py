@@ -221,6 +221,7 @@ def write_segment(
     files = new_files.count
     tables = {table_id: end for table_id, (_, end) in new_files.tables.items()}
     types = new_files.types
+
     record = snapshot and _RecordFiles(snapshot)
     if record and record.id is not None and record.segment is not None:
         record_id = record.id
@@ -230,12 +231,16 @@ def write_segment(
             older = newest.links()
             tables = newest.tables | tables
             types = _merged_types(newest.types, types)
+
         while older and older[-1].files <= _GROWTH_FACTOR * files:
             absorbed = record.read_segment(older.pop().number)
             blocks = absorbed.blocks + blocks
             files += absorbed.files
-    if files <= _BLOCK_FILES:  # One block for each small load would be slow to read.
+
+    # One block for each small load would be slow to read.
+    if files <= _BLOCK_FILES:
         blocks = list(_encode_blocks(entry for block in _decode_blocks(blocks) for entry in block.items()))
+
     number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
     base = snapshot.version if snapshot else -1
     segment = _Segment(
@@ -274,7 +279,8 @@ def delete_unused_segments(address: TableAddress, job: JobId) -> None:
 
 def _record_id_of(job: JobId) -> int:
     """Return the id of the record that a job starts if the table has none."""
-    return int.from_bytes(hashlib.sha256(job.encode()).digest()[:7])  # 7 bytes fit in a signed 64-bit version.
+    # 7 bytes fit in a signed 64-bit version.
+    return int.from_bytes(hashlib.sha256(job.encode()).digest()[:7])
 
 
 def _generation_of(segment: int) -> int:
@@ -320,7 +326,8 @@ class _RecordFiles:
 
     def delete_unused(self, job: JobId) -> None:
         """Delete the segments that can no longer be used. This table version must record the outcome of `job`."""
-        if _record_id_of(job) != self.id:  # The job may have tried to start a record.
+        # The job may have tried to start a record.
+        if _record_id_of(job) != self.id:
             unused_record = f"{LOADED}/{_record_id_of(job)}"
             for path in self._directory.files(unused_record):
                 self._directory.delete(path)
@@ -331,7 +338,8 @@ class _RecordFiles:
             self._directory.put(self._marker, b"This table has a record of loaded files.\n")
         try:
             used_segments = {link.number for link in self.read_segment(self.segment).links()}
-        except _DamagedRecordError:  # A later job may have replaced the segment. The next job reports real damage.
+        except _DamagedRecordError:
+            # A later job may have replaced the segment. The next job reports real damage.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
             # A segment of a later generation may belong to a publisher that has written it and is about to commit.

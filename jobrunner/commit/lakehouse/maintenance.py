@@ -70,7 +70,8 @@ class TableLocation:
     def delete_if_ended(self, job: JobId) -> bool:
         staging = f"{STAGING}/{job}"
         if not self._directory.files(staging):
-            self._directory.prune(staging)  # Unlike a cleanup, this cannot stop a job that is being submitted.
+            # Unlike a cleanup, this cannot stop a job that is being submitted.
+            self._directory.prune(staging)
             return True
         table_job = self._job(job)
         if table_job is None or not table_job.is_committed():
@@ -115,19 +116,23 @@ class TableLocation:
             number = snapshot.version_of(key_name(key))  # The low bits of the id of the run that committed the key.
         if number is None:
             return None
+
         # List the staging directory first, or a job that finishes between the two listings would appear in neither.
         files = [*self._directory.names(STAGING), *self._directory.names(COMMITS)]
         for id in job_ids(file.removesuffix(".json") for file in files):
             if key_number(id) != number:
                 continue
+
             job = TableJob(self._directory, address, id, OutputSection())
             stored = job.committed_manifest()
             if stored is None:
                 continue
+
             version = stored.version
             if version is None:
                 version = job.committed_version()
             return commit_of(stored.manifest, self._directory.url, version)
+
         return Commit(None, _report_without_manifest(self._directory.url, key))
 
     def _recover(self, job: TableJob) -> RecoveryResult:

@@ -116,7 +116,8 @@ class TableManifest(msgspec.Struct, frozen=True):
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
     """Read and decode a JSON file. Return None if it does not exist. Raises CorruptData."""
     try:
-        if is_local(directory.url) and not directory.exists(path):  # This refreshes the cache of an NFS client.
+        # This refreshes the cache of an NFS client.
+        if is_local(directory.url) and not directory.exists(path):
             return None
         return msgspec.json.decode(directory.read(path), type=kind)
     except FileNotFoundError:
@@ -216,9 +217,12 @@ class TableJob:
         `base` is a table version from before the submission, which therefore cannot have the job's mark. Raises
         CommitRefused, CorruptData, StorageFailed.
         """
-        if not is_object_store(self.address.name):  # A catalog must not be opened before `prove_access` has passed.
+        # A catalog must not be opened before `prove_access` has passed.
+        if not is_object_store(self.address.name):
             return self._publish(target, record, loading=None)
-        open_table(self.address)  # Imports the library, which threads should not do concurrently.
+
+        # Import the library now, because threads should not do so concurrently.
+        open_table(self.address)
         loading = BackgroundCall(partial(self._load, unmarked_version=base))
         with loading:
             return self._publish(target, record, loading)
@@ -227,13 +231,16 @@ class TableJob:
         _, has_manifest = concurrently(self.directory.url, self.prove_access, self._has_manifest)
         if has_manifest:
             return None
+
         try:
             record = with_all_files(record, lambda winner: self.directory.read(self.listing_path(winner.token)))
         except FileNotFoundError as error:
-            if self._has_manifest():  # Another publisher has committed the job and cleaned up.
+            if self._has_manifest():
+                # Another publisher has committed the job and cleaned up.
                 return None
             self._refuse_if_aborted()
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
+
         manifest = self._make_manifest(record)
         inspect = cache(lambda: self._inspect_files(target, record, manifest))
         read_footprint = cache(lambda: self._read_footprint(record))
@@ -243,13 +250,15 @@ class TableJob:
 
         prefetched = None
         if loading:
-            with contextlib.suppress(Exception):  # `commit` repeats the reads, and raises the error then.
+            # `commit` repeats the reads, and raises the error then.
+            with contextlib.suppress(Exception):
                 prefetched = read_files()
         new_version = None
 
         def commit(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             nonlocal new_version, prefetched
             failpoint("table.publish.loaded")
+
             # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous race
             # may have committed the same key, loaded the same input files or changed the schema.
             _, (layout, files), footprint = prefetched or read_files()
@@ -257,12 +266,15 @@ class TableJob:
             check_key(record.key, snapshot, self.address)
             new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
             check_not_loaded(target, record.new_files, snapshot)
+
             table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
             write_record = partial(self.directory.put_new, self.record_path, msgspec.json.encode(table_record))
-            if record.new_files is not None:  # An abort deletes unused segments only if COMMIT.json exists.
+            # An abort deletes unused segments only if COMMIT.json exists.
+            if record.new_files is not None:
                 write_record()
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
             change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
+
             # Announce the transaction, and only then check the gate again. An abort does the reverse: it deletes the
             # gate and then reads the announcements. So either this publisher stops here, or the abort commits a fence.
             # The first check alone would let a paused publisher commit files that cleanup has since deleted.
@@ -277,6 +289,7 @@ class TableJob:
 
         if self.transact(commit, JobOutcome.COMMITTED, loading) == JobOutcome.ABORTED:
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
+
         if record.new_files is not None:
             delete_unused_segments(self.address, self.job)
         self._write_manifest(manifest, new_version)
@@ -325,7 +338,8 @@ class TableJob:
 
     def _refuse_if_aborted(self) -> None:
         if not self.directory.exists(self.gate):
-            if not self.directory.exists(self.sentinel):  # Cleanup is over, so delete what this publisher wrote since.
+            if not self.directory.exists(self.sentinel):
+                # Cleanup is over, so delete what this publisher wrote since.
                 self._delete_staging()
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
 
@@ -335,7 +349,8 @@ class TableJob:
 
     def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
         """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
-        if not self.address.sink.log_directory:  # Nothing else identifies the table in this directory.
+        if not self.address.sink.log_directory:
+            # Nothing else identifies the table in this directory.
             self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
         if version is None:
             if self._has_manifest():
@@ -394,7 +409,9 @@ class TableJob:
         loading: _PendingLoad | None = None,
     ) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
-        clear_planning_cache()  # A submitter that finishes an earlier job must not plan with a stale cached snapshot.
+        # A submitter that finishes an earlier job must not plan with a stale cached snapshot.
+        clear_planning_cache()
+
         failures = conflicts = 0
         error: Exception | None = None
         tried_version: int | None = None
@@ -410,25 +427,32 @@ class TableJob:
                         snapshot.delete_unapplied(self.job, transactions)
                         self._delete_staging()
                     return marked_outcome
+
                 version = _version_of(snapshot)
-                if isinstance(error, JobrunnerError):  # No other process has left a mark, so the refusal is final.
+                if isinstance(error, JobrunnerError):
+                    # No other process has left a mark, so the refusal is final.
                     break
                 if error is not None and version != tried_version and conflicts < _CONFLICTS_MAX:
-                    failures -= 1  # Another writer has committed, so the error was a lost race.
+                    # Another writer has committed, so the error was a lost race.
+                    failures -= 1
                     conflicts += 1
+
                 tried_version = version
                 transactions.append(uuid.uuid4())
                 commit(snapshot, JobMark(self.job, outcome, transactions[-1]))
                 return outcome
             except StorageFailed:
                 raise
-            except Exception as raised:  # A lost race raises many kinds of errors, even ValueError.
+            except Exception as raised:
+                # A lost race raises many kinds of errors, even ValueError.
                 error = raised
                 failures += 1
+
             if failures > self._settings.publish_attempts_max:
                 break
             if not isinstance(error, JobrunnerError):
                 time.sleep(self._pause_s(failures=failures, conflicts=conflicts))
+
         if isinstance(error, CommitRefused | CorruptData):
             raise error
         if isinstance(error, SpecError):
@@ -454,12 +478,14 @@ class TableJob:
         # gate closed, so a job without a record needs no fence and leaves no trace in the table.
         self.directory.delete(self.gate)
         failpoint("table.abort.closed")
+
         # Read the record before the manifest. A concurrent cleanup writes the manifest and then deletes the record, so
         # in the other order we could miss both, and report a committed job as aborted.
         stored = self.record()
         if self._has_manifest():
             return JobOutcome.COMMITTED
-        if stored is None or not self.directory.exists(self.sentinel):  # No transaction can be under way.
+        if stored is None or not self.directory.exists(self.sentinel):
+            # No transaction can be under way.
             if self._has_manifest():
                 return JobOutcome.COMMITTED
             return JobOutcome.ABORTED
@@ -467,21 +493,26 @@ class TableJob:
         def fence(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             self.prove_access()
             table_id = snapshot.table_id if snapshot else ""
-            if stored.layout.table_id not in ("", table_id):  # A renamed table may still use the job's files.
+            # A renamed table may still use the job's files.
+            if stored.layout.table_id not in ("", table_id):
                 raise SpecError(
                     f"{self.address} was renamed, dropped or replaced during the commit: restore its name, or "
                     f"if it is gone, delete {shown_url(self.directory.url)}/{self.record_path}"
                 )
-            self._record_state(mark.transaction, TransactionState.ENDED)  # A late fence is harmless.
+
+            # A late fence is harmless.
+            self._record_state(mark.transaction, TransactionState.ENDED)
             failpoint("table.abort.before")
             table = open_table(self.address)
             try:
-                if snapshot is None:  # Only an existing table can stop a publisher that is about to create it.
+                # Only an existing table can stop a publisher that is about to create it.
+                if snapshot is None:
                     table.create(mark, stored.layout, self.directory.url, TableChange("append", []))
                 else:
                     snapshot.commit(mark, TableChange("append", []))
             except Exception as error:
-                if table.state_after(error) == TransactionState.REJECTED:  # Retries would only delay the job's failure.
+                # Retries would only delay the job's failure.
+                if table.state_after(error) == TransactionState.REJECTED:
                     raise SpecError(f"{self.address}: {describe_error(error)}") from error
                 raise
 
@@ -499,6 +530,7 @@ class TableJob:
                 raise
             self.prove_access()
             outcome = self._read_mark() or JobOutcome.ABORTED
+
         if stored.record.new_files is not None:
             delete_unused_segments(self.address, self.job)
         if outcome == JobOutcome.COMMITTED:
@@ -510,8 +542,10 @@ class TableJob:
         url = self.directory.url
         close_gate = partial(self.directory.delete, self.gate)
         has_sentinel = partial(self.directory.exists, self.sentinel)
-        early_steps = [] if self._catalog_sentinel else [close_gate]  # A host with another catalog must change nothing.
+        # A host with another catalog must change nothing.
+        early_steps = [] if self._catalog_sentinel else [close_gate]
         had_sentinel, has_manifest, *_ = concurrently(url, has_sentinel, self._has_manifest, *early_steps)
+
         # Nothing is deleted until the outcome is final, or a delayed commit would add missing files to the table.
         if has_manifest:
             if not early_steps:
@@ -522,14 +556,18 @@ class TableJob:
                 self.prove_access()
             outcome = self.abort_unless_committed()
         failpoint("table.cleanup.settled")
+
         list_staging = partial(self.directory.files, self.staging)
         *_, staging_files = concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune, list_staging)
         failpoint("table.cleanup.deleted")
+
         # Delete the catalog's sentinel first, since `gc` finds it only through the staging files. The manifest of a
         # committed job is enough to prove access.
         if outcome == JobOutcome.COMMITTED:
             self._delete_catalog_sentinel()
-        if outcome == JobOutcome.COMMITTED and is_object_store(url):  # If this fails, the next job cleans up.
+
+        # If the deletion fails, the next job cleans up.
+        if outcome == JobOutcome.COMMITTED and is_object_store(url):
             self.directory.delete(*staging_files)
         else:
             self._delete_staging()
@@ -545,7 +583,8 @@ class TableJob:
     def _delete_unapplied(self) -> None:
         """Delete the metadata files of the transactions that did not write the mark."""
         transactions = self._recorded_states().keys()
-        if len(transactions) < 2:  # A single transaction is assumed to be the one that wrote the mark.
+        # A single transaction is assumed to be the one that wrote the mark.
+        if len(transactions) < 2:
             return
         with table_errors("clean up", self.address):
             snapshot = open_table(self.address).load()
@@ -570,7 +609,8 @@ class TableJob:
 
     def committed_manifest(self) -> TableManifest | None:
         """Return the job's manifest if it has committed, even if its publisher died before writing the manifest."""
-        pending = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
+        # Read first, because cleanup writes the manifest before it deletes the record.
+        pending = self.record()
         stored = read_json(self.directory, self.manifest_path, TableManifest)
         if stored is None and pending is not None and self._read_mark() == JobOutcome.COMMITTED:
             return TableManifest(self._make_manifest(pending.record), time.time_ns() // 1_000_000)
@@ -635,7 +675,7 @@ def check_table(
         if written.table_id:
             raise SpecError(f"{address} was dropped while the job ran")
         return None
-    if target.mode == "error" and not snapshot.is_placeholder():  # A table that was created only by a fence.
+    if target.mode == "error" and not snapshot.is_placeholder():
         raise SpecError(f"{address} was created while the job ran, and the mode is error")
     current = snapshot.layout(target.mode)
     if snapshot.location != location or written.table_id not in ("", current.table_id):

@@ -58,7 +58,8 @@ class StoreAttempt(AttemptFiles):
         metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._sinks[file_name] = sink
-        if self._store.kind != "manifest":  # A "manifest" store writes files in place, with nothing to withdraw.
+        # A "manifest" store writes files in place, with nothing to withdraw.
+        if self._store.kind != "manifest":
             self._record_upload(sink.staged)
         return sink
 
@@ -102,7 +103,8 @@ def open_store_attempt(
     # distinguishes that case from a second run of the attempt, which could overwrite the files of a winner.
     data = uuid.uuid4().hex.encode()
     is_new, marker = concurrently(paths.url, lambda: store.create(claim, data), lambda: store.head(paths.marker))
-    if marker is None:  # Setup writes this file, STAGE.json, and retraction or cleanup deletes it.
+    # The marker is STAGE.json. Setup writes it, and retraction or cleanup deletes it.
+    if marker is None:
         store.delete(claim)
         raise StagingGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
     if not is_new and store.read(claim)[0] != data:

@@ -56,19 +56,21 @@ def check_store_output(
             lambda: _check_existing(StorePaths(output, path, _PLACEHOLDER_JOB), store, mode),
             lambda: refuse_nested(output),
         )
+
     if mode != "error" and not capabilities.swap:
         raise SpecError(
             f"output: {shown_url(output)}: this store has no conditional overwrite or delete, so overwriting "
             "could destroy another job's output; choose another output"
         )
+
     if as_manifest:
         capabilities = msgspec.structs.replace(capabilities, kind="manifest")
     return OutputTarget(
         url=output,
         commit=capabilities.kind,
-        can_create=capabilities.create,  # Of several concurrent creations of a file, exactly one succeeds.
-        can_swap=capabilities.swap,  # A file can be replaced or deleted on condition that it is unchanged.
-        can_withdraw=capabilities.withdraw,  # A staged file can be cancelled, so that it is never published.
+        can_create=capabilities.create,
+        can_swap=capabilities.swap,
+        can_withdraw=capabilities.withdraw,
         not_promised=caveats(capabilities),
     )
 
@@ -100,7 +102,9 @@ def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> O
         result = _try_renames(tree, path)
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
             return None
-        can_replace = result is RenameResult.OCCUPIED  # The server refuses to rename onto a non-empty directory.
+
+        # Replacing is safe only if the server refuses to rename onto a non-empty directory.
+        can_replace = result is RenameResult.OCCUPIED
         _check_tree(tree, path, shown_url(output), mode, can_replace=can_replace)
         refuse_nested(output)
     if can_replace:
@@ -144,7 +148,7 @@ def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_re
             "remove another job's output; choose another output"
         )
     disk = RenameDisk(tree, can_replace=can_replace)
-    current = inspect_output(path, disk)  # `current.job` is the job that committed the existing output, if any.
+    current = inspect_output(path, disk)
     if current.job is not None and mode == "error":
         raise SpecError(describe_existing(shown, current))
     if current.job is None and not current.is_free:
@@ -163,6 +167,7 @@ def _check_existing(paths: StorePaths, store: ObjectStore, mode: FileMode) -> No
         lambda: inspect_store_output(paths, store),
         lambda: store.list_files(paths.output),
     )
+
     if holder is not None:
         raise SpecError(f"output: {shown}: {describe_lock_holder(paths, holder)}")
     if current.job is None:
@@ -172,6 +177,7 @@ def _check_existing(paths: StorePaths, store: ObjectStore, mode: FileMode) -> No
             raise SpecError(f"output: {shown} is not empty ({name}); expected a directory that is absent or empty")
     elif mode == "error":
         raise SpecError(describe_existing(shown, current))
+
     if current.job is not None:
         files = [path.removeprefix(f"{paths.output}/") for path in objects]
         listed = listed_names(current.data)
@@ -179,7 +185,8 @@ def _check_existing(paths: StorePaths, store: ObjectStore, mode: FileMode) -> No
         present = set()
         for file in files:
             top, _, _ = file.partition("/")
-            present.add(file if top in directories else top)  # A foreign directory counts as one entry.
+            # A foreign directory counts as one entry.
+            present.add(file if top in directories else top)
         refuse_foreign_files(sorted(present - listed - {ROOT}), shown)
 
 

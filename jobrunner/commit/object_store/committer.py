@@ -42,7 +42,8 @@ class ObjectStoreCommitter(OutputCommitter):
         else:
             _, _, path = output.url.partition("://")
         self.paths = StorePaths(output.url, path, plan.job)
-        if output.commit != store.kind:  # The store could release files, but the job leaves them in place.
+        if output.commit != store.kind:
+            # The store could release files, but the job leaves them in place.
             store = ManifestStore(store)
         self.store = store
         self._plan = plan

@@ -34,6 +34,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         )
         files = [file for file in files if file not in committed]
         jobs = set(filter(None, map(job_of_staging_path, files)))
+
         leftovers = []
         for job in sorted(jobs):
             paths = self._paths(job)
@@ -44,6 +45,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
             leftovers.append(
                 Leftover(job, len(staged), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
             )
+
         if uploads:
             leftovers.append(Leftover(JobId(""), uploads=tuple(uploads)))
         return leftovers
@@ -116,11 +118,13 @@ class StoreLocation(msgspec.Struct, frozen=True):
         if not leftover.is_decided:
             detail = f"{shown_url(paths.staging)} has no COMMIT.json"
             return RecoveryResult(job, self.url, RecoveryOutcome.UNDECIDED, detail)
+
         record = decode_record(self.store.read(paths.record)[0], where=paths.record)
         current_job = inspect_store_output(paths, self.store).job
         refusal = refuse_if_older(record, current_job, output=self.url, staging=paths.staging)
         if refusal is not None:
             return refusal
+
         if record.commit == self.store.kind:
             store = self.store
         else:
@@ -129,6 +133,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
             RETRY.run(StorePublisher(paths, record, store).publish, step="publish", url=self.url)
         except CommitRefused as error:
             return RecoveryResult(job, self.url, RecoveryOutcome.REFUSED, error.message)
+
         clean_up_store(paths, store)
         return RecoveryResult(job, self.url, RecoveryOutcome.PUBLISHED)
 

@@ -102,7 +102,8 @@ def in_place_path(job: JobId, winner: Winner, file: str) -> str:
 def check_store_url(url: str) -> None:
     """Raise SpecError if this canonical store URL is not a valid output location."""
     refuse_password(url, "output")
-    if shown_url(url) != url:  # An output's URL is stored and shown as it is.
+    # An output's URL is stored and shown as it is.
+    if shown_url(url) != url:
         raise SpecError(f"output: {shown_url(url)} contains a secret; pass it to workers via storage.config_dir")
     path = url.partition("://")[2]
     if "::" in url or "\0" in url:

@@ -108,7 +108,8 @@ def _unlock_output(paths: StorePaths, store: ObjectStore, lock: _OutputLock | No
     try:
         # An unconditional delete could arrive late, and remove the lock of the next job.
         store.delete_version(paths.lock, lock.version)
-    except OSError as error:  # If the store lacks conditional deletes, the stale lock remains.
+    except OSError as error:
+        # If the store lacks conditional deletes, the stale lock remains.
         if error.errno not in NOT_SUPPORTED:
             raise
 
@@ -140,7 +141,8 @@ def _decode_holder(data: bytes) -> JobId:
 
 def _is_lock_stale(paths: StorePaths, store: ObjectStore) -> bool:
     reservation = read_reservation(paths, store)
-    if reservation is None:  # Retracted or cleaned up. A retraction in progress keeps REPLACED.json until cleanup.
+    if reservation is None:
+        # Retracted or cleaned up. A retraction in progress keeps REPLACED.json until cleanup.
         return store.head(paths.replaced) is None
     if inspect_store_output(paths, store).job != paths.job:
         return False
@@ -202,13 +204,16 @@ class StorePublisher:
         """Try to publish. Return False if another process interfered and the caller should retry."""
         paths = self._paths
         store = self._store
-        reservation = read_reservation(paths, store)  # "" if the store has none; None after retraction or cleanup.
-        if reservation:  # Without a reservation, no files are released, so the lock is not needed.
+        reservation = read_reservation(paths, store)
+        # Without a reservation, no files are released, so the lock is not needed.
+        if reservation:
             lock_output(paths, store)
+
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
             self._delete_late_records()
             return True
+
         if not current.is_free:  # The output has a _SUCCESS.
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
             # over, and then mistake a later job's output for the output that it should replace.
@@ -219,10 +224,12 @@ class StorePublisher:
                 return True
             message = f"the staging files of {shown_url(paths.url)} are gone, and nothing was published"
             raise CommitRefused(message, url=paths.url)
+
         self._refuse_unless_free(current)
         if not self._read_listings():
             return False
         refuse_dropped_partitions(self._record, current.parts)
+
         failpoint("commit.record.temp")
         # Write COMMIT.json before any visible change, so that `recover` can finish the job if its cluster is lost.
         _, staged, files, existing_sizes = concurrently(
@@ -235,10 +242,13 @@ class StorePublisher:
         failpoint("commit.record.after")
         failpoint("commit.success.temp")
         failpoint("commit.success.after")
+
         is_reservation_gone = bool(reservation) and staged is None
         if current.job is not None:
-            if is_reservation_gone:  # This job can no longer publish, so keep the old output.
+            if is_reservation_gone:
+                # This job can no longer publish, so keep the old output.
                 return self._refuse_unless_published()
+
             # Save the old manifest first: after a crash, a retraction restores it from this copy. Then delete it before
             # any part is overwritten, or readers would mistake a mixture of two jobs for a complete output. The delete
             # is conditional on the version, so a publisher that wakes up late cannot remove a newer _SUCCESS.
@@ -246,12 +256,14 @@ class StorePublisher:
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
                 return False
             failpoint("commit.replace.moved")
+
         self._release_winners(files, existing_sizes)
         failpoint("commit.move.all")
         if not self._is_manifest and self._record.mode != "error":
             # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would mistake the
             # old parts for results.
             self._delete_replaced()
+
         if is_reservation_gone:
             return self._refuse_unless_published()
         return self._write_success(staged, current)
@@ -389,7 +401,8 @@ class StorePublisher:
             if not self._is_written_by(head, winner):
                 head = None
         if head is None:
-            if read_reservation(self._paths, self._store) is None:  # The job was cleaned up, so this is not data loss.
+            if read_reservation(self._paths, self._store) is None:
+                # The job was cleaned up, so this is not data loss.
                 raise CommitRefused(f"{shown_url(self._paths.url)}: the job is over", url=self._paths.url)
             message = f"{file.file}, written by attempt {winner.attempt} of partition {winner.partition}, is lost"
             raise CorruptData(message, url=target)
@@ -447,7 +460,8 @@ def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> b
         # The first overwritten part was the point of no return. The old output cannot be restored any more, so
         # withdrawing the new one would leave the user with neither.
         record = decode_record(store.read(paths.record)[0], where=paths.record)
-        with contextlib.suppress(CommitRefused, CorruptData):  # Neither output can be completed in that case.
+        # After these errors, neither output can be completed.
+        with contextlib.suppress(CommitRefused, CorruptData):
             StorePublisher(paths, record, store).publish()
     # Fence first, and check afterwards. Otherwise a paused publisher could release _SUCCESS just after we found it
     # missing, and we would go on to delete the parts of a committed output.
@@ -473,6 +487,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         lambda: read_reservation(paths, store),
         lambda: store.head(paths.sentinel),
     )
+
     if current.job != paths.job:
         if _is_half_replaced(paths, store):
             advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
@@ -480,6 +495,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         withdraw_all(paths, store)
         current = inspect_store_output(paths, store)  # Only now is the outcome final.
     failpoint("commit.cleanup.trash")
+
     paths_to_keep = {paths.sentinel}
     withdrawals = []
     if current.job == paths.job:
@@ -487,6 +503,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         # Unpublished and replaced files can be found only through the staging files. Delete them first, or a crash
         # would orphan them.
         withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
+
         # Replacing _SUCCESS leaves the reservation unused. Withdraw it while STAGE.json still records it.
         if store.kind == "manifest":
             withdraw_success(paths, store, reservation)
@@ -510,11 +527,13 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
     failpoint("commit.cleanup.after")
 
     def delete_late_files() -> None:
-        for _ in range(_ROUNDS_MAX):  # Other processes may still be writing.
+        # Other processes may still be writing.
+        for _ in range(_ROUNDS_MAX):
             if not sweep():
                 break
 
-    if current.job != paths.job:  # Without an output, a retry of this step needs the sentinel as proof of access.
+    # Without an output, a retry of this step needs the sentinel as proof of access.
+    if current.job != paths.job:
         delete_late_files()
         store.delete(paths.sentinel)
     else:
@@ -539,8 +558,10 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
             return False
-        if current.data == written:  # Our request succeeded, and only its retry failed the condition.
+        if current.data == written:
+            # Our request succeeded, and only its retry failed the condition.
             return True
+
         if current.job is not None:
             # A paused publisher may be about to delete or replace this version. On S3 the version is a hash of the
             # content, so only different bytes make that request fail.

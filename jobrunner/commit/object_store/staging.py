@@ -70,7 +70,9 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
         was_created = store.create(paths.sentinel, paths.job.encode())
         if not store.sends_conditional_create or (was_created and store.create(paths.sentinel, paths.job.encode())):
             raise CommitRefused(f"{shown_url(paths.url)}: conditional requests are not honoured here", url=paths.url)
-        if was_created:  # The job is over, and its cleanup had deleted the sentinel.
+
+        if was_created:
+            # The job is over, and its cleanup had deleted the sentinel.
             store.delete(paths.sentinel)
 
     failpoint("commit.setup.before")
