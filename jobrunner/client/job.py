@@ -81,6 +81,7 @@ class Step:
             raise _argument_error("map", self.map, "a function of one record")
         if is_batch(self.map) and is_stage_function(self.map):
             raise SpecError("a map function cannot have both @batch and @whole_split")
+
         for key, reducer in (("reduce", self.reduce), ("combine", self.combine)):
             if reducer is not None and not callable(reducer) and not is_built_in_reducer(reducer):
                 raise _argument_error(key, reducer, "a function of key and values, a built-in reducer, or None")
@@ -90,6 +91,7 @@ class Step:
         for key in ("reduce", "combine", "partition"):
             if is_async(getattr(self, key)):
                 raise SpecError(f"{key}= cannot be an async function; only map= can, so add a Step that maps the pairs")
+
         self._check_builtin_reducers()
         if self.reduce is None:
             for key, value in (("combine", self.combine), ("partition", self.partition)):
@@ -100,7 +102,8 @@ class Step:
 
     def _check_builtin_reducers(self) -> None:
         """Reject combinations that would pass one reducer's partial results to a different function as values."""
-        refuse_field("reduce", self.reduce)  # A reducer that names a field, such as Sum("cents"), is for datasets.
+        # A reducer that names a field, such as Sum("cents"), is for datasets.
+        refuse_field("reduce", self.reduce)
         refuse_field("combine", self.combine)
         if self.sort_values and isinstance(self.reduce, BuiltinReducer):
             raise SpecError(
@@ -263,11 +266,14 @@ class Job(JobDefinition):
         )
         main_format = output_format(self.output_format)
         self._check_arguments(options)
+
         # The graph is built once, so a later change to one of these lists would have no effect.
         object.__setattr__(self, "inputs", tuple(self.inputs))
         object.__setattr__(self, "steps", tuple(self.steps))
+
         base_graph = self._build_stages(main_format)
         _check_dataset_options(base_graph, main_format)
+
         # The options are added here, even for datasets, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
             base_graph,
@@ -300,7 +306,8 @@ class Job(JobDefinition):
             Unavailable: No master responded in time.
             Unknown: The job may or may not have been accepted. With `job_id`, a run is always safe to repeat.
         """
-        from jobrunner.client.launch.run import run_from_python  # Workers import Job too, and do not need the client.
+        # Workers import Job too, and do not need the client.
+        from jobrunner.client.launch.run import run_from_python
 
         options = with_defaults(RunOptions, options)
         return run_from_python(self._with_defaults(), options)
@@ -337,7 +344,8 @@ class Job(JobDefinition):
         for job_input in self.inputs:
             step = first_step
             if job_input.map is not None:
-                step = replace(first_step, map=job_input.map)  # Validates this function against the rest of the step.
+                # This validates the function against the rest of the step.
+                step = replace(first_step, map=job_input.map)
             source = _source(job_input.urls, job_input.format, step.map)
             if job_input.incremental:
                 source = msgspec.structs.replace(source, incremental=IncrementalOptions(job_input.on_changed))
@@ -348,12 +356,14 @@ class Job(JobDefinition):
         """Return a graph with a map stage for each step, followed by a reduce stage if the step has a reduce."""
         steps = self.steps or [self._step_from_arguments()]
         sources = self._sources(steps[0])
+
         # The first step has a map function for each source.
         maps = [[source.map for source in sources], *([step.map] for step in steps[1:])]
         all_maps = [function for functions in maps for function in functions]
         self._check_maps(all_maps)
         self._check_steps(steps, maps, main_format)
         has_async = any(map(is_async, all_maps))
+
         builder = GraphBuilder()
         parents: tuple[str, ...] = ()
         for number, (step, step_maps) in enumerate(zip(steps, maps, strict=True), 1):
@@ -363,6 +373,7 @@ class Job(JobDefinition):
                 functions = StageFunctions(step_maps[0], limits=limits)
             else:
                 functions = StageFunctions(step.map, maps=tuple(step_maps), limits=limits)
+
             label = label_of(*step_maps, step.combine)
             last_stage = builder.add(Stage(f"{prefix}map", functions, sources=sources, parents=parents, label=label))
             if step.reduce is not None:
@@ -376,8 +387,10 @@ class Job(JobDefinition):
                     may_coalesce=step.partition is None,
                     samples_input=bool(sources) and all(sources[0].has_same_reader(other) for other in sources[1:]),
                 )
+
             sources = ()
             parents = (last_stage,)
+
         builder.write(last_stage, format=main_format)
         return msgspec.structs.replace(builder.build(expects_pairs=True), module=_calling_module())
 
@@ -387,15 +400,18 @@ class Job(JobDefinition):
             are_blocking = not any(map(is_async, maps))
         else:
             are_blocking = not has_async
+
         concurrency = step.concurrency or self.concurrency or 0
         if self.timeout:
             for function in maps:
                 check_timeout(function, concurrency=concurrency if are_blocking or is_async(function) else 1)
+
         limits = CallLimits(
             concurrency=concurrency,
             in_threads=are_blocking and concurrency > 1,
             retry_delay_s=read_retry_delay(self.retry_delay, retries=self.retries),
         )
+
         if step.rate_limit is not None:
             return msgspec.structs.replace(limits, rate=float(step.rate_limit), group=number)
         if self.rate_limit is not None:
@@ -471,7 +487,8 @@ class GraphJob(Job):
         if self.inputs:
             raise SpecError("inputs= cannot be used for a dataset, which reads its own sources")
         maps = [stage.functions.map for stage in self.given_graph.stages if not stage.is_reduce]
-        if not any(map(is_fused, maps)):  # Not a dataset, but a streaming or mrjob job with @whole_split maps.
+        if not any(map(is_fused, maps)):
+            # Not a dataset, but a streaming or mrjob job with @whole_split maps.
             self._check_maps(maps)
         for name in ("concurrency", "rate_limit", "retry_delay"):
             if getattr(self, name) is not None:
@@ -505,7 +522,8 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
-    if graph.dataset_summary:  # Only a dataset has a summary, and it may use the options below.
+    # Only a dataset has a summary, and it may use the options below.
+    if graph.dataset_summary:
         return
     sink = format.open_sink()
     refuse_policy(sink.row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")

@@ -191,7 +191,8 @@ class _Scenario:
                 table.create(mark, current.layout(cast(Mode, self._mode)), current.location, TableChange("append", []))
             else:
                 stale.commit(mark, TableChange("append", []))
-        except Exception:  # Each library has its own error for a conflict.
+        except Exception:
+            # Each library has its own error for a conflict.
             latest = table.load()
             assert latest and latest.outcome(job.id) == JobOutcome.COMMITTED, "the job's mark was lost"
         else:

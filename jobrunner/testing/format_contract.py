@@ -62,18 +62,24 @@ def check_input_format(
     assert isinstance(format, InputFormat)
     # `check_files` returns the indices of the files that cannot be split.
     is_splittable = isinstance(format, FileInputFormat) and not format.check_files([stat_input(url)], ReadContext())
+
     records = _read(format, url)
     reused = deepcopy(format)
     _require(bool(records), f"{url} has no records, so it cannot test the format")
     if expected is not None:
         _require_same(records, list(expected), "the records are not the expected ones")
-    for _ in range(2):  # Read twice, because a task reuses one format object for several small files.
+
+    # Read twice, because a task reuses one format object for several small files.
+    for _ in range(2):
         _require_same(_read(format, url, copy=lambda _: reused), records, "a second read gives other records")
+
     try:
         rows = sum(map(len, _read(format, url, batches=True)))
         _require(rows == len(records), f"a @batch function receives {rows} rows for {len(records)} records")
-    except BatchConversionError:  # The records cannot be batched, which is allowed: a job gets a clear error.
+    except BatchConversionError:
+        # The records cannot be batched, which is allowed: a job gets a clear error.
         pass
+
     if not isinstance(format, FileInputFormat):
         return
     if is_splittable:
@@ -81,6 +87,7 @@ def check_input_format(
     elif isinstance(format, LineFormat) and is_built_in(format) and format.open_source().allows_splits:
         # Tasks can still share the file: each scans it from the start, and keeps its part of the decompressed text.
         _check_splits(format, url, records, text_bytes=stat_input(url).bytes)
+
     if detects_truncation:
         with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
             copy = Path(directory, Path(url).name)
@@ -98,7 +105,9 @@ def _check_splits(format: FileInputFormat, url: str, records: list[object], *, t
     for offset in _offsets(file_bytes):
         actual = _read(format, url, [offset], text_bytes=text_bytes)
         _require_same(actual, records, f"a split boundary at byte {offset} changes the records")
-    for size in (7, 64):  # Covers splits in which no record starts, and splits with a boundary at both ends.
+
+    # These sizes give splits in which no record starts, and splits with a boundary at both ends.
+    for size in (7, 64):
         boundaries = range(0, file_bytes, max(size, file_bytes // _OFFSETS_MAX))
         actual = _read(format, url, boundaries, text_bytes=text_bytes)
         _require_same(actual, records, "small splits change the records")
@@ -175,15 +184,18 @@ def check_row_format(
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
     _require(format.open_sink().writes_rows(), f"{type(format).__name__} does not implement open_rows()")
+
     null_row = dict.fromkeys(field_names(rows))
     records: Sequence[object]
     if expected is None:
         records = [null_row | row for row in rows]
     else:
         records = list(expected)
+
     buffer = RowBuffer(format)
     buffer.add_all(rows)
     (batch,) = (batch for _, batches in buffer.parts() for batch in batches)
+
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
         part = _ScratchPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip_rows(buffer, []), [], "a part without rows has records")

@@ -86,6 +86,7 @@ def run_inline(
     if graph_of(job).logical_plan is not None:
         job = changed_job(job, given_graph=graph_of(job).compiled(reducers=reducers, keeps_sources=True))
     graph = _with_records(graph_of(job), records, max(1, mappers))
+
     reduce_tasks = 2 if reducers is None else reducers
     request = make_request(
         job,
@@ -95,6 +96,7 @@ def run_inline(
         params=params,
     )
     local, written = _run(msgspec.structs.replace(request, graph=graph, is_printed=job.output_format == "text"))
+
     totals = local.tally.counters
     notes = local.tally.notes
     for warning in unread_warnings(notes.params_read, notes.params_unset):
@@ -103,9 +105,11 @@ def run_inline(
         add_counts(counters, {name: count for name, count in totals.items() if not is_built_in(name)})
     if outputs is not None:
         outputs.update({name: written.records(name) for name in job.outputs})
+
     results = written.records(MAIN_OUTPUT)
     if reducers is None and graph.stages[-1].is_reduce and not _are_rows(results):
-        with suppress(UnsupportedKey):  # Output keys may have any type.
+        # Output keys may have any type.
+        with suppress(UnsupportedKey):
             return sorted(results, key=lambda pair: encode_key(pair[0]))
     return results
 
@@ -126,13 +130,16 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
                 local.run(built.plan)
         except UserCodeError as wrapper:
             raise wrapper.error from wrapper.error.__cause__
-    advance_generators(snapshot.values())  # So that the next run draws other random numbers.
+
+    # Make the next run draw other random numbers.
+    advance_generators(snapshot.values())
     return local, written
 
 
 def _with_records(job: JobGraph, records: Iterable[Any], mappers: int) -> JobGraph:
     """Return the graph that reads `records` instead of its inputs. Raises SpecError."""
-    if job.has_uniform_inputs:  # All inputs have the same format and map function, so one list replaces them.
+    if job.has_uniform_inputs:
+        # All inputs have the same format and map function, so one list replaces them.
         job = job.with_source(job.sources[0])
         records = [records]
     inputs = [list(input_records) for input_records in records]
@@ -150,7 +157,8 @@ class _RecordList(InputFormat):
         self._mappers = mappers
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _RecordList, (self._format,)  # Pickle the format, as a real run would, but not the records.
+        # Pickle the format, as a real run would, but not the records.
+        return _RecordList, (self._format,)
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         return [InputSplit(_URL, b"%d" % number) for number in range(self._mappers)]

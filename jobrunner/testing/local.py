@@ -69,7 +69,8 @@ class LocalCluster:
         try:
             self.up()
         except BaseException:
-            with suppress(SpecError):  # The cluster's directory may not be initialized yet.
+            # The cluster's directory may not be initialized yet.
+            with suppress(SpecError):
                 self.close()
             raise
         return self
@@ -187,7 +188,9 @@ class LocalCluster:
     def _signal_daemon(self, daemon: Daemon, number: signal.Signals) -> int:
         if daemon.alive:
             send_signal([daemon.pid], number)
-        if number == signal.SIGKILL:  # Wait for the exit, so that `start_missing` sees the process as dead.
+
+        # Wait for the exit, so that `start_missing` sees the process as dead.
+        if number == signal.SIGKILL:
             wait_until(lambda: not daemon.alive, what=f"the exit of pid {daemon.pid}")
         return daemon.pid
 
@@ -211,7 +214,8 @@ def wait_until(condition: Callable[[], object], *, timeout_s: float = 60.0, what
         if time.monotonic() > deadline:
             raise TimeoutError(f"{what} did not happen within {timeout_s:g} s")
         time.sleep(pause_s)
-        pause_s = min(1.1 * pause_s, 0.2)  # A condition often asks the masters, which takes CPU time from the job.
+        # A condition often asks the masters, which takes CPU time from the job.
+        pause_s = min(1.1 * pause_s, 0.2)
 
 
 @contextmanager

@@ -65,7 +65,8 @@ class LocalJob:
     def __init__(self, built: BuiltJob) -> None:
         self._job = built.graph
         self._code = built.blobs[built.plan.code]
-        if not built.plan.is_small_query:  # A small query has little input, and no user code to isolate.
+        # A small query has little input, and no user code to isolate.
+        if not built.plan.is_small_query:
             self._snapshot = snapshot_of(built.graph)
             self._isolation = Isolation(self._snapshot)  # Keeps the functions' state from leaking between tasks.
         self.tally = JobTally()
@@ -93,12 +94,16 @@ class LocalJob:
         """
         with locked_temporary_directory() as directory:
             attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
-            if plan.is_small_query:  # It has no user code, and isolation would undo changes made by other threads.
-                register_classes(())  # The classes of an earlier job would change how rows are pickled.
+            # A small query has no user code, and isolation would undo changes made by other threads.
+            if plan.is_small_query:
+                # The classes of an earlier job would change how rows are pickled.
+                register_classes(())
                 with new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
-            if self._job.keeps_processes:  # The job allows its functions to keep state between tasks.
+
+            if self._job.keeps_processes:
+                # The job allows its functions to keep state between tasks.
                 with self._isolation.process(), new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
@@ -109,7 +114,9 @@ class LocalJob:
 
             with new_slot():
                 self._run_stages(run_isolated, attempts.tasks_of, plan)
-            self.attempt = None  # If the next check fails, no single task can be blamed.
+
+            # If the next check fails, no single task can be blamed.
+            self.attempt = None
             self._isolation.check_large_objects()
 
     def _run_stages(
@@ -121,7 +128,8 @@ class LocalJob:
         def run_and_record(attempt: AttemptId) -> MapResult | OutputResult:
             self.attempt = attempt
             result = run(attempt, schemas=schemas)
-            if isinstance(result, OutputResult):  # A writer either widens the given schema or raises.
+            # A writer either widens the given schema or raises.
+            if isinstance(result, OutputResult):
                 self.sealed[msgspec.structs.replace(attempt, attempt=0)] = result
                 schemas.update({file.output: file.schema for file in result.files if file.schema})
             return result
@@ -133,17 +141,20 @@ class LocalJob:
                 self.tally.add(result)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
+
             # A task may report a provisional error, which fails the job only once no other task can dismiss it.
             if failure := self.tally.confirmed_error(_parents(plan), self.done):
                 failed_stage, reason = failure
                 self.attempt = AttemptId(plan.job, StageName(failed_stage), 0, 0)
                 raise Fatal(reason)
+
         for attempt, result in list(self.sealed.items()):
             written_schemas = {file.output: "" for file in result.files if file.records}
             written_schemas |= {file.output: file.schema for file in result.files if file.schema}
             if any(schema != schemas.get(output, "") for output, schema in written_schemas.items()):
                 self.tally.add(run_and_record(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
                 self._check_bad_records(plan)
+
         if message := self.tally.min_rows_error(self._job.min_rows):
             self.attempt = None
             raise Fatal(message)
@@ -207,7 +218,8 @@ def run_planned_inline(built: BuiltJob, settings: Settings) -> JobStatus:
     outcome = error or _publish(committer, local, built.plan, retry)
     try:
         committer.clean_up()
-    except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
+    except StorageFailed as failure:
+        # As on a cluster, this does not change the job's outcome.
         logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
     local.tally.traffic = traffic.since(traffic_before)
     return _status(built, local, outcome)
@@ -236,6 +248,7 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
             raise
         if isinstance(original_error(error), bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
+
         failure = describe_failure(error)
         task = str(local.attempt.task) if local.attempt else None
         record = ""

@@ -49,7 +49,7 @@ _IS_COMMITTED = "is_committed"
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     stores = partial(_cached_work, settings)
-    with unless_repeated(request, settings):  # Raises IdleRun (nothing to do) if the `job_id` has already committed.
+    with unless_repeated(request, settings):
         built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, stores=stores)
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
@@ -138,9 +138,12 @@ def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
             nonlocal has_workers
             has_workers = False
             if cluster.is_deleted:
-                remote.close()  # Abort the wait for the job: no master will respond.
+                # Abort the wait for the job: no master will respond.
+                remote.close()
                 return
-            with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
+
+            # The waiting thread gets the same error.
+            with contextlib.suppress(JobrunnerError, CancelledError):
                 handle.kill(reason)
 
         def clean_up_or_delegate(status: JobStatus) -> bool:
@@ -149,8 +152,11 @@ def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
                 return has_workers
             if any(worker.slots and worker.state == WorkerState.LIVE for worker in remote.info().workers):
                 return True
-            with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output reports what is left.
-                committer_for(built.plan).clean_up()  # Waiting for a worker on Ray could take hours.
+
+            # The next run to this output reports what is left.
+            with contextlib.suppress(JobrunnerError, OSError):
+                # Waiting for a worker on Ray could take hours.
+                committer_for(built.plan).clean_up()
             return False
 
         cluster.on_crash_loop(abort)
@@ -207,6 +213,7 @@ def wait_for_job(handle: JobHandle, on_status: OnStatus | None, cleans_up: Calla
         final_status = _wait_for_clean_up(handle) if cleans_up(kill_status) else kill_status
         if final_status is None or final_status.state is not JobState.COMMITTED:
             raise
+
         reason = str(interrupt) or "interrupted"
         late_interrupt = KeyboardInterrupt(
             f"{reason}, too late: job {final_status.id} is committed, its output is {final_status.output}"

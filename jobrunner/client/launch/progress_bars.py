@@ -88,6 +88,7 @@ class LiveDisplay:
 
         console = Console(file=stream)
         self._redirected = contextlib.redirect_stderr(ConsoleProxy(console, sys.stderr))
+
         self._progress = Progress(
             TextColumn(
                 "{task.description:<10}", markup=False, table_column=Column(no_wrap=True, max_width=console.width // 2)
@@ -98,6 +99,7 @@ class LiveDisplay:
             TextColumn("{task.fields[note]}", markup=False),
             console=console,
         )
+
         self._throughput = ""
         self._summary = Text()
         self._live = Live(
@@ -111,7 +113,7 @@ class LiveDisplay:
         self._bars: dict[str, TaskID] = {}
 
     def show(self, status: JobStatus) -> None:
-        status = by_operation(status)  # For a dataset, merge the stages of each operation into one bar.
+        status = by_operation(status)
         _note_starts(status, self._started_at)
         for index, stage in enumerate(status.stages):
             if stage.name not in self._bars:

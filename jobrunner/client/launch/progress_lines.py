@@ -79,7 +79,7 @@ class PlainDisplay:
         self._shown_at = 0.0
 
     def show(self, status: JobStatus) -> None:
-        status = by_operation(status)  # Merges the stages of each dataset operation into one.
+        status = by_operation(status)
         # Compare lines without `waiting_behind`, which has other jobs' slot counts and so changes constantly.
         line = progress_line(msgspec.structs.replace(status, waiting_behind=None))
         failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]

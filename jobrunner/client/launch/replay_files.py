@@ -39,7 +39,8 @@ class ReplaySource(msgspec.Struct, frozen=True):
         plan, code = plan_replay(plan, self.code.read_bytes(), attempt, self.stores, new_job)
         work_directory.with_name("plan").write_bytes(encode_plan(plan))
         work_directory.with_name("code").write_bytes(code)
-        for blob in plan.replay_blobs:  # Tasks look for blobs next to the plan.
+        # Tasks look for blobs next to the plan.
+        for blob in plan.replay_blobs:
             if not work_directory.with_name(blob).exists():
                 work_directory.with_name(blob).symlink_to(self.plan.absolute().with_name(blob))
         return Replay(
@@ -62,7 +63,8 @@ def find_source(cluster_directory: Path, job: JobId) -> ReplaySource | None:
 
 def download_source(client: Client, token: str, attempt: AttemptId, scratch: Path) -> ReplaySource:
     """Copy the job's files to `scratch` from a worker on which it failed. Raises SpecError or Denied."""
-    if client.grant is not None:  # Check a personal token here: a worker's refusal would be reported as "unreachable".
+    # Check a personal token here: a worker's refusal would be reported as "unreachable".
+    if client.grant is not None:
         client.grant.require(AccessRole.SUBMIT)
         owner = client.job(attempt.job).status().user
         if owner != client.grant.user:

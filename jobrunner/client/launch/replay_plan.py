@@ -46,7 +46,8 @@ def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
     if plan.resume.checkpoint:
         stores = [*stores, checkpoint_store(plan.resume.checkpoint, plan.resume.checkpoint_key)]
     for store in stores:
-        with contextlib.suppress(OSError, JobrunnerError):  # Tasks whose work cannot be read run again.
+        # Tasks whose work cannot be read run again.
+        with contextlib.suppress(OSError, JobrunnerError):
             history.add(store)
     if not history.runs:
         return None

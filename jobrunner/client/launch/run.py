@@ -160,7 +160,7 @@ def expecting_run(
     if any("s3://" in str(url) for url in (options.get("input"), options.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
-        if not any(options.get(name) for name in EXCLUDED_OPTIONS):  # None of `cluster`, `ray` and `inline` is set.
+        if not any(options.get(name) for name in EXCLUDED_OPTIONS):
             with fast_imports():
                 from jobrunner.cluster.idle_cluster import cluster_cache
                 from jobrunner.cluster.prefork import InheritedState, early_fork_server
@@ -266,7 +266,8 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
     request = launch.load_job()
     handle = submit(cluster, request)
     with progress(RunStart(request)) as on_status:
-        if is_temporary_output(request.output):  # The caller deletes this output next, so all tasks must have ended.
+        if is_temporary_output(request.output):
+            # The caller deletes this output next, so all tasks must have ended.
             wait_for_job(handle, on_status, cleans_up=lambda _: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=cluster.connection.options)
     return msgspec.structs.replace(
@@ -293,7 +294,8 @@ def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> O
     limited = with_limits(launch.load_settings(), workers=launch.options.get("workers"), slots=options["slots"])
     request = launch.load_job()  # The job's module may call `ray.init()`.
     warn_of_other_hash_seed(request.graph)
-    with planning_lock():  # Threads must not connect at the same time.
+    # Threads must not connect at the same time.
+    with planning_lock():
         settings = join_ray(_ray_address(options) or "", limited)
     launch = msgspec.structs.replace(
         launch, load_settings=lambda: settings, load_job=lambda: request, shares_hash_seed=lambda: False
@@ -340,7 +342,8 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
 
     ray = _ray_address(options)
 
-    @cache  # Lazy, so that the first cluster is forked before the slow import of the settings validator.
+    # Lazy, so that the first cluster is forked before the slow import of the settings validator.
+    @cache
     def load_spec() -> EmbeddedSpec:
         settings = launch.load_settings()
         workers = options["workers"] if ray is None else 0
@@ -354,14 +357,17 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
             ray=ray,
         )
 
-    with planning_lock():  # The workers inherit the working directory.
+    # The workers inherit the working directory.
+    with planning_lock():
         shares_hash_seed = launch.shares_hash_seed()
         inherited_state = None  # The environment, working directory and so on. If None, the cluster is not kept.
         if launch.keeps_cluster and not shares_hash_seed and IN_TASK not in os.environ:
             inherited_state = next_inherited_state()
+
         cluster = cluster_cache.take(load_spec()) if cluster_cache.has_cluster else None
         if cluster is None:
             launcher = prefork_embedded(shares_hash_seed=shares_hash_seed, has_workers=ray is None)
+
     try:
         spec = load_spec()
     except BaseException:
@@ -369,6 +375,7 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
         raise
     if cluster is None:
         cluster = launcher.start(spec.settings, masters=spec.masters, workers=spec.workers, slots=spec.slots, ray=ray)
+
     with ExitStack() as stopping:
         stopping.enter_context(cluster)
         try:

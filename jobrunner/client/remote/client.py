@@ -244,7 +244,8 @@ class Client:
 
         Raises Refused if that master cannot become leader, and Unavailable if it does not take over in time.
         """
-        if master is None:  # Choose on the client, so that a retried request does not transfer leadership twice.
+        # Choose on the client, so that a retried request does not transfer leadership twice.
+        if master is None:
             info = self.cluster()
             others = [member for member in info.masters if member.id != info.leader and member.role != "down"]
             if not others:
@@ -273,13 +274,16 @@ class Client:
         """
         deadline = time.monotonic() + self.settings.limits.connect_timeout_ms / 1000
         while True:
-            self.cluster()  # Locate the leader, since only it serves backups.
+            # Locate the leader, since only it serves backups.
+            self.cluster()
             try:
                 return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_TIMEOUT_S)
             except Unavailable:
                 if time.monotonic() >= deadline:
                     raise
-                time.sleep(_RETRY_DELAY_S)  # A new leader may be elected soon.
+
+                # A new leader may be elected soon.
+                time.sleep(_RETRY_DELAY_S)
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""

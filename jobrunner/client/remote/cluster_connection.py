@@ -95,7 +95,8 @@ class ClusterConnection:
             return
         shutdown = BackgroundTask(self._shut_down())
         shutdown.start(loop)
-        shutdown.wait(_CLOSE_TIMEOUT_S)  # Any remaining connections are closed at process exit.
+        # Any remaining connections are closed at process exit.
+        shutdown.wait(_CLOSE_TIMEOUT_S)
         loop.call_soon_threadsafe(loop.stop)
         thread.join(_CLOSE_TIMEOUT_S)
 
@@ -152,12 +153,14 @@ class ClusterConnection:
         client = self._master_client()
         if deadline_s is None:
             deadline_s = self._limits.connect_timeout_ms / 1000
+
         warning_timer = None
         if not self._has_responded and deadline_s > _WARN_AFTER_S:
             warning = "no master has responded for %g s; timing out after %g s", _WARN_AFTER_S, deadline_s
             warning_timer = asyncio.get_running_loop().call_later(
                 _WARN_AFTER_S + long_poll_ms / 1000, logger.warning, *warning
             )
+
         try:
             response = await client.call(
                 message,
@@ -168,6 +171,7 @@ class ClusterConnection:
         finally:
             if warning_timer is not None:
                 warning_timer.cancel()
+
         assert isinstance(response, reply), f"{type(message).__name__} got a response of type {type(response).__name__}"
         return response
 
@@ -236,7 +240,8 @@ class BackgroundTask(Generic[T]):
 
     def _finish(self, task: "asyncio.Task[T]") -> None:
         if not task.cancelled():
-            task.exception()  # Mark the exception as retrieved, or asyncio would log it if no thread calls `result`.
+            # Mark the exception as retrieved, or asyncio would log it if no thread calls `result`.
+            task.exception()
         self.is_done = True
         self._running.release()
 

@@ -190,6 +190,7 @@ class JobHandle(NoPublicConstructor):
         request = WaitJob(self.id, _UNREACHABLE_VERSION, _WAIT_MS)
         poll = partial(self._connection.request, request, JobStatus, long_poll_ms=_WAIT_MS)
         long_poll = self._connection.spawn(poll())
+
         last_version: object = None
         try:
             while True:
@@ -200,10 +201,12 @@ class JobHandle(NoPublicConstructor):
                     last_version = version
                     _delete_sentinel_if_no_access(status, self._storage)
                     yield status
+
                 if status.state in ENDED:
                     return
                 if time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
+
                 if is_answered:
                     long_poll = self._connection.spawn(poll())
                 left_s = max(0.0, deadline - time.monotonic())
@@ -384,7 +387,9 @@ def add_resume_note(error: BaseException, command: str = "") -> None:
 def _resume_note(command: str) -> str:
     if not command.startswith("jobrunner "):
         return "to reuse its finished tasks, run it again with resume=True"
-    if command.endswith("...") or HIDDEN in command:  # A truncated or masked command cannot be pasted.
+
+    # A truncated or masked command cannot be pasted.
+    if command.endswith("...") or HIDDEN in command:
         return "to reuse its finished tasks, run it again with --resume"
     words = shlex.split(command)
     if "--" in words:
@@ -397,7 +402,7 @@ def _resume_note(command: str) -> str:
 
 def reuse_report(status: JobStatus) -> Iterator[str]:
     """Yield lines about the finished work that a job has reused or rejected."""
-    status = by_operation(status)  # Merges the stages of each dataset operation.
+    status = by_operation(status)
     reused = [f"{stage.reused} of {stage.tasks} in {stage.name}" for stage in status.stages if stage.reused]
     if reused:
         yield f"reused finished tasks: {', '.join(reused)}"
@@ -440,7 +445,9 @@ def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster_options:
         error.add_note(f"the record was {escape_controls(failure.record)}")
     if failure.message.startswith("bdb.BdbQuit"):
         error.add_note("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
-    for stage in status.stages:  # Commit tasks run no user code and have no stage here, so they get no notes.
+
+    # Commit tasks run no user code and have no stage here, so they get no notes.
+    for stage in status.stages:
         if stage.label and f"/{stage.name}/" in (failure.task or "") and not failure.traceback:
             error.add_note(f"stage {stage.name} runs {stage.label}")
         if f"/{stage.name}/" in (failure.attempt or ""):
@@ -477,7 +484,9 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     writer = status.id
     if status.report is not None and status.report.committed_by is not None:
         writer = status.report.committed_by
-    if output.job != writer and manifest_of(output).commit != "table":  # For a table, `lines` raises a clearer error.
+
+    # For a table, `lines` raises a clearer error.
+    if output.job != writer and manifest_of(output).commit != "table":
         message = f"{status.output} is now the output of job {output.job}: that of job {writer} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()

@@ -106,9 +106,11 @@ class LockHandle:
         """
         if self._session is not None:
             raise Refused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
+
         deadline = None
         if self._wait_s is not None:
             deadline = lease_now() + self._wait_s
+
         session = await self._sessions.get(self._ttl_ms)
         ticket = session.reserve_sequence_number()
         outcome: AnyOutcome | None = None
@@ -120,9 +122,11 @@ class LockHandle:
             if not isinstance(outcome, LockGrant):
                 raise self._not_granted_error(outcome)
         except BaseException:
-            if not isinstance(outcome, LockConflict):  # A LockConflict request was never queued.
+            # A LockConflict request was never queued.
+            if not isinstance(outcome, LockConflict):
                 await self._withdraw(session, ticket)
             raise
+
         self._session = session
         self._ticket = ticket
         self._token = outcome.token
@@ -199,8 +203,10 @@ class LockHandle:
             except LockLost:
                 break
             except Unavailable:
-                session.abandon()  # The outcome is unknown, so let the lease expire instead.
-            except Refused:  # The session has too many requests in flight. Retry.
+                # The outcome is unknown, so let the lease expire instead.
+                session.abandon()
+            except Refused:
+                # The session has too many requests in flight. Retry.
                 await asyncio.sleep(_POLL_S)
         return False
 
@@ -317,7 +323,8 @@ class Lock(_LockBase):
         if self._interrupter is not None:
             try:
                 self._interrupter.begin()
-            except BaseException:  # Already in doubt. __exit__ will not be called, so release the lock here.
+            except BaseException:
+                # Already in doubt. __exit__ will not be called, so release the lock here.
                 self._interrupter.end()
                 self._connection.spawn(self._handle.release())
                 raise
@@ -404,7 +411,8 @@ class AsyncLock(_LockBase):
         try:
             await self._connection.run_async(self._handle.acquire(self._on_change))
         except asyncio.CancelledError:
-            self._connection.spawn(self._handle.release())  # The grant may race with the cancellation.
+            # The grant may race with the cancellation.
+            self._connection.spawn(self._handle.release())
             raise
 
     async def release(self) -> bool:
@@ -413,7 +421,8 @@ class AsyncLock(_LockBase):
 
     def _on_change(self) -> None:
         assert self._loop is not None
-        with suppress(RuntimeError):  # The loop is closed, so the body is not running.
+        # If the loop is closed, the body is not running.
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel_body)
 
     def _cancel_body(self) -> None:
@@ -431,7 +440,9 @@ class AsyncLock(_LockBase):
             self._body = asyncio.current_task()
             if self._body is not None:
                 self._earlier_cancel_count = self._body.cancelling()
-            self._cancel_body()  # The lock may have been in doubt before `_body` was set.
+
+            # The lock may have been in doubt before `_body` was set.
+            self._cancel_body()
         return self
 
     async def __aexit__(

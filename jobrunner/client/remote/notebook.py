@@ -33,7 +33,7 @@ def notebook_progress() -> Callable[[JobStatus], None] | None:
 
 
 def progress_text(status: JobStatus) -> str:
-    status = by_operation(status)  # Shows the stages of each dataset operation as one.
+    status = by_operation(status)
     stages = ", ".join(f"{stage.name} {stage.done}/{stage.tasks}" for stage in status.stages)
     return f"{status.name} {status.state.value}: {stages}"
 

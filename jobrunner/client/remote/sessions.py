@@ -240,7 +240,8 @@ class Sessions:
         """Return the session with this TTL. Raises Refused or Unavailable if it cannot be opened."""
         async with self._opening:
             session = self._by_ttl.get(ttl_ms)
-            for _ in range(_OPEN_TRIES):  # After a slow response, the new lease may have expired already.
+            # After a slow response, the new lease may have expired already.
+            for _ in range(_OPEN_TRIES):
                 if session is not None and session.state is not LeaseState.LOST:
                     break
                 session = await LockSession.open(self.connection, ttl_ms=ttl_ms, owner=owner_name())

@@ -61,24 +61,30 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
             return False
 
     if cluster.grant is not None:
-        cluster.grant.require(AccessRole.SUBMIT)  # The masters check this too, but only after the planning.
+        # The masters check this too, but only after the planning.
+        cluster.grant.require(AccessRole.SUBMIT)
         request = msgspec.structs.replace(request, user=request.options["user"] or cluster.grant.user)
+
     warn_of_other_hash_seed(request.graph)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
     if running := _find_running(cluster, request):
         return running
+
     try:
-        with unless_repeated(request, cluster.settings, is_active):  # Raises IdleRun if the job_id has committed.
+        with unless_repeated(request, cluster.settings, is_active):
             built = prepare(
                 request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster.work_stores
             )
-    except IdleRun as idle:  # There is nothing to do, so the masters only record the run.
+    except IdleRun as idle:
+        # There is nothing to do, so the masters only record the run.
         cluster.connection.call(idle.submission(), SubmitResponse)
         return cluster.job(request.job)
+
     try:
         return send(cluster, built)
     except OutputBusy:
-        if running := _find_running(cluster, request):  # Another run was submitted during the planning.
+        if running := _find_running(cluster, request):
+            # Another run was submitted during the planning.
             return running
         raise
 
@@ -131,7 +137,8 @@ def _upload_large(cluster: RemoteCluster, built: "BuiltJob") -> None:
 
 
 def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
-    if name in built.blobs:  # The plan is the only large blob that is held in memory.
+    # The plan is the only large blob that is held in memory.
+    if name in built.blobs:
         return io.BytesIO(built.blobs[name])
     return catalog.open(name)
 

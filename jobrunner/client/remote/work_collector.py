@@ -34,7 +34,8 @@ class WorkCollector:
 
     def add_cluster(self, client: Client) -> None:
         """Also search a cluster's workers, but keep the work of its running jobs. Raises Denied or Unavailable."""
-        if client.grant is not None:  # The client has a personal token, which names a user and a role.
+        if client.grant is not None:
+            # The client has a personal token, which names a user and a role.
             client.grant.require(AccessRole.SUBMIT)
             self._users.add(client.grant.user)
         self._running = running_jobs(client)
@@ -48,7 +49,8 @@ class WorkCollector:
         for store, user in product([*self._stores, *self._checkpoints], sorted(self._users)):
             try:
                 for lineage in store.lineages(scope_of(user, self._output)):
-                    if store.names(lineage):  # Some object stores list deleted directories for a while.
+                    # Some object stores list deleted directories for a while.
+                    if store.names(lineage):
                         yield self._collect_lineage(store, lineage, delete=delete)
             except OSError as error:
                 if store in self._checkpoints:
@@ -56,7 +58,7 @@ class WorkCollector:
                 warn(f"{store}: {error.strerror or error}")
 
     def _collect_lineage(self, store: WorkStore, lineage: str, *, delete: bool) -> str:
-        history = History(lineage)  # Holds the records of the lineage's runs and finished tasks.
+        history = History(lineage)
         history.add(store)
         owner = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
         line = f"{owner}: {len(history.tasks)} finished tasks in {store}"

@@ -33,7 +33,8 @@ class WorkerFiles(msgspec.Struct, frozen=True):
             handlers.append(urllib.request.HTTPSHandler(context=client_context(certificates)))
         headers = {"Authorization": f"Bearer {self.token}"}
         request = urllib.request.Request(f"{scheme}://{address}{path}", headers=headers)
-        timeout_s = 2 * self.settings.probe_timeout_s  # The worker may have to ask a master in turn.
+        # The worker may have to ask a master in turn.
+        timeout_s = 2 * self.settings.probe_timeout_s
         response: BinaryIO = urllib.request.build_opener(*handlers).open(request, timeout=timeout_s)
         return response
 

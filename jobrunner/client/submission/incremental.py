@@ -95,6 +95,7 @@ def _check_request(request: JobRequest) -> None:
             f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
             f"loaded; for a database, read all rows and write them with {option('mode', 'merge')}"
         )
+
     assert isinstance(format, LakehouseFormat)
     if format.mode not in _SUPPORTED_MODES:
         raise SpecError(
@@ -106,6 +107,7 @@ def _check_request(request: JobRequest) -> None:
             f"{option('incremental', True)} cannot be combined with {option('limit')}, which would record files that "
             "are not read in full"
         )
+
     for source, urls in zip(request.graph.sources, request.input, strict=True):
         if source.incremental is None:
             continue
@@ -116,9 +118,11 @@ def _check_request(request: JobRequest) -> None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
+
         # Loaded files are known by their paths, so they would all be new after each edit.
         for url in filter(is_local, urls):
             refuse_ray_working_directory("incremental source", canonical_url(_WILDCARD.split(url)[0] or "."))
+
     if request.graph.logical_plan is None and not _may_depend_on_run(request, format):
         _check_job_steps(request.graph)
 
@@ -146,10 +150,12 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     format = graph.output_format
     assert isinstance(format, LakehouseFormat)
     address = format.open_sink().address(request.output)
+
     file_sources = [
         source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)
     ]
     listings = _list_together(map(_ListingArguments.of, file_sources), settings)
+
     with table_errors("write to", address):
         snapshot = planned_snapshot(address)
     loaded = LoadedFiles()
@@ -158,6 +164,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     with table_errors("read", address):
         if snapshot and loaded.commit and snapshot.was_rolled_back(*loaded.commit):
             logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
+
     links = dict[str, set[str]]()  # For each canonical path, the paths with symbolic links that lead to it.
     for listing in listings.values():
         for url, paths in listing.links.items():
@@ -178,23 +185,30 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if graph.logical_plan is not None:
         with_types = replace(graph, inferred_types=loaded.types)
         graph = graph.logical_plan.with_wanted_files(with_types, settings, per_run=_may_depend_on_run(request, format))
+
     loaded_sources = [source for source in graph.sources if source.incremental and not source.is_for_checks]
-    if not loaded_sources:  # Files that are read only for data checks are not recorded as loaded.
+    # Files that are read only for data checks are not recorded as loaded.
+    if not loaded_sources:
         return replace(request, graph=graph)
+
     files = [file for source in loaded_sources if source.incremental for file in source.incremental.files]
     increments = [table for source in loaded_sources if source.incremental for table in source.incremental.tables]
     links = _links_read(files, links)
     new_files = replace(encode_files(files, base=loaded.segment, links=links), tables=positions_to_record(increments))
+
     # An overwrite must reset the record even if the source was replaced by an empty table.
     if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
-        if snapshot is not None and loaded.segment is not None:  # An earlier run has stored a record.
+        if snapshot is not None and loaded.segment is not None:
+            # An earlier run has stored a record.
             _warn_if_empty(address, snapshot)
             if new_files.tables:
                 job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)
                 _record_versions(job, new_files)
         raise _nothing_new(request, snapshot)
+
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
-        raise _nothing_new(request, snapshot)  # Empty files give no schema for a new table; a later run records them.
+        # Empty files give no schema for a new table; a later run records them.
+        raise _nothing_new(request, snapshot)
     return replace(request, graph=graph, new_files=new_files)
 
 
@@ -219,7 +233,8 @@ def _record_versions(job: TableJob, new_files: NewFiles) -> None:
 
 def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
     """Warn if another program has emptied the table, because its record of loaded files still applies."""
-    with suppress(SpecError), table_errors("read", address):  # A load may append to a table that it cannot read.
+    # A load may append to a table that it cannot read.
+    with suppress(SpecError), table_errors("read", address):
         if not snapshot.scan().files:
             logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, _RELOAD)
 
@@ -274,7 +289,8 @@ def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]
             loaded_paths = _with_parents(path for key, version in block.items() for path in (key, *version.links))
             missing = {url: missing[url] for url in missing if loaded_paths.isdisjoint([url, *links.get(url, ())])}
     refuse_inputs(sorted(missing.values()))
-    urls = {file.url for file in new_by_key.values()}  # Links may lead to one file, which is then listed several times.
+    # Links may lead to one file, which is then listed several times.
+    urls = {file.url for file in new_by_key.values()}
     urls -= _moved_urls(new_by_key.values(), loaded, links)
     return _Difference([file for file in listing.files if file.url in urls], changed)
 

@@ -74,7 +74,8 @@ class StoredFiles:
     def quotes_newlines(self, files: Sequence[InputFile], format: LineFormat) -> bool:
         try:
             return format.open_source().quotes_newlines(files)
-        except PermissionError:  # Workers may have permissions that this client lacks.
+        except PermissionError:
+            # Workers may have permissions that this client lacks.
             return False
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
@@ -88,7 +89,8 @@ class StoredFiles:
                     return None
                 stream.seek(0)
                 return codec, estimate_text_bytes(stream, file.bytes, codec)
-        except PermissionError:  # Workers may have permissions that this client lacks.
+        except PermissionError:
+            # Workers may have permissions that this client lacks.
             return None
 
 
@@ -103,6 +105,7 @@ def list_splits(
     spool = None
     offsets = dict[int, range]()
     is_pinned = unwrapped(format).open_source().pins_versions
+
     with _convert_format_errors(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -110,6 +113,7 @@ def list_splits(
                     f"{type(format).__name__}.splits() must yield InputSplit(name: str, data: bytes), not "
                     f"{split!r:.200}"
                 )
+
             bytes_max -= len(split.data)
             if bytes_max < 0:
                 spool = spool or spools.create(f"<input {source + 1}>")
@@ -117,9 +121,11 @@ def list_splits(
                 data = b""  # Replaced by a reference below.
             else:
                 data = split.data
+
             name = shown_url(split.name)
             size = max(0, int(split.size))
             splits.append(OpaqueSplit(name, data, source=source, data_bytes=size, is_pinned=is_pinned))
+
     if spool is not None:
         spool.finish()
         for number, byte_range in offsets.items():
@@ -210,9 +216,11 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     directories = _with_partition_parents(checker.with_inferred_globs(listing.directories))
     results = list(map_urls(checker.check, directories, urls=[directory.url for directory in directories]))
     findings = [finding for directory_findings, _ in results for finding in directory_findings]
+
     problems = list(dict.fromkeys(finding.text for finding in findings if finding.is_certain))
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE_HINT})", *problems[1:]])
+
     warnings = [*listing.warnings, *(finding.text for finding in findings)]
     if unread := _skipped_paths(listing):
         examples = ", ".join(map(shown_url, unread[:_WARNINGS_MAX]))
@@ -220,9 +228,11 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
         warnings.append(f"skips names that start with _, such as {examples}; {fix}")
     if warns:
         _log_warnings(list(dict.fromkeys(warnings)))
+
     hidden_parts = [file for _, parts in results for file in parts]
     if not (hidden_parts or checker.skipped or checker.partition_types):
         return replace(listing, warnings=warnings)
+
     files = {(file.source, file.url, file.link): file for file in (*listing.files, *hidden_parts)}
     input_files = []
     for file in files.values():
@@ -318,13 +328,16 @@ class _Checker:
             if directory.has_input:
                 findings += self._check_tables(directory, markers)
             if markers.keys() & {"delta", "iceberg"} and findings:
-                markers.pop("jobrunner", None)  # In a table, this marker does not indicate an unfinished output.
+                # In a table, this marker does not indicate an unfinished output.
+                markers.pop("jobrunner", None)
             findings += _check_unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
                 findings += self._check_manifest(directory, names, hidden_parts)
             elif directory.has_input and any("=" in name for name in names):
                 self._find_partition_types(directory.url, is_root="success" in markers)
-        if directory.named:  # The user has chosen these files one by one.
+
+        if directory.named:
+            # The user has chosen these files one by one.
             findings = [replace(finding, is_certain=False) for finding in findings]
         return findings, hidden_parts
 
@@ -355,22 +368,27 @@ class _Checker:
                 yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
             return
         self._note_partition_types(url, manifest)
+
         visible = {name for name in names if not is_hidden(name)}
         listed = {part.name.partition("/")[0] for part in manifest.all_parts}
-        if len(manifest.outputs) > 1:  # Each output is then a subdirectory.
+        if len(manifest.outputs) > 1:
+            # Each output is then a subdirectory.
             listed.update(manifest.outputs)
         selected = set(directory.named or fnmatch.filter(visible | listed, directory.pattern))
         if directory.pattern == "*":
             selected -= self._skip_named_outputs(directory, manifest)
+
         parts = [part for part in manifest.all_parts if part.name.partition("/")[0] in selected]
         files = self._part_files(url, parts)
         for part in parts:
             if not part.path or part.name not in files:
                 continue
             link = ""
-            if "=" in part.name:  # Partition columns are read from the visible name.
+            # Partition columns are read from the visible name.
+            if "=" in part.name:
                 link = f"{url}/{part.name}"
             hidden_parts.append(replace(files[part.name], source=directory.source, link=link))
+
         mismatches = [*_compare_parts(url, parts, files)]
         mismatches += (f"{name} is not listed" for name in sorted(selected - listed) if self._is_read(f"{url}/{name}"))
         if any("/" in part.name for part in parts):
@@ -452,7 +470,8 @@ def _check_unfinished(directory: InputDirectory, names: Sequence[str], markers: 
         return _Finding(text, is_certain)
 
     if name := markers.get("temporary"):
-        if "success" in markers:  # A job is appending to a complete output, or a slow task has left files behind.
+        if "success" in markers:
+            # A job is appending to a complete output, or a slow task has left files behind.
             yield finding(name, is_certain=False)
         else:
             yield finding(f"{name} and no {SUCCESS}", is_certain=True)

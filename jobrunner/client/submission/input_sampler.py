@@ -56,14 +56,18 @@ def sample_cuts(
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
-    sizes = [abs(file_bytes(file)) for file in files]  # A file of unknown size (UNSIZED, or -1) counts as one byte.
+    # A file of unknown size (UNSIZED, or -1) counts as one byte.
+    sizes = [abs(file_bytes(file)) for file in files]
     ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
     rows_max = max(SAMPLE_ROWS_MAX, _KEYS_PER_PARTITION * reducers // max(1, len(ranges)))
+
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
-            task.write_named = lambda name, row: None  # Discard rows for named outputs: the real tasks write them.
-            with running(task), new_slot():  # Whatever `setup_slot()` loads is released after the block.
+            # Discard rows for named outputs: the real tasks write them.
+            task.write_named = lambda name, row: None
+            # Whatever `setup_slot()` loads is released after the block.
+            with running(task), new_slot():
                 bad_records = BadRecords(plan, quiet=True)  # The tasks report bad records.
                 sample = _SampledInput(plan, files, ranges, rows_max, task, bad_records)
                 runner = MapRunner(sample, prepare_map(functions), task, name="sample")
@@ -74,6 +78,7 @@ def sample_cuts(
             raise SpecError(f"partition: no sample of the input for TotalOrder(): {error}") from error
         name = function_name(functions.map)
         raise SpecError(f"partition: map {name} failed on a sample for TotalOrder(): {summary(error)}") from error
+
     return cut_points(keys, reducers)
 
 
@@ -138,7 +143,8 @@ class _SampledInput(MapInput):
         self._rows_max = rows_max
         self._task = task
         self.bad = bad
-        if ranges:  # setup() may read `task.split`. A wrong file name can at worst skew the partition sizes.
+        # setup() may read `task.split`. A wrong file name can at worst skew the partition sizes.
+        if ranges:
             task.split = split_info(files, ranges[0])
 
     def readers(self, *, batches: bool) -> Iterator[RecordReader]:
@@ -188,7 +194,8 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
                     yield from column_keys(column).encoded.to_pylist()
             return
         for pairs in chunks(source.results()):
-            if source.function.allows_bare_keys:  # A function that feeds Count() may emit keys without values.
+            # A function that feeds Count() may emit keys without values.
+            if source.function.allows_bare_keys:
                 keys = counted_keys(pairs)
             else:
                 keys, _ = unzip(pairs)

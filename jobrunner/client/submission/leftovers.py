@@ -47,9 +47,12 @@ def clean_up_leftovers(
                 output = canonical_url(url)
             committer = choose_committer(output, settings.output.commit)
         location = committer.open_location(output)
-        for path, killed_run in killed_runs_of(output):  # `path` is the directory of the run's embedded cluster.
+
+        # `path` is the directory of the run's embedded cluster.
+        for path, killed_run in killed_runs_of(output):
             location.discard(killed_run.job)
             forget_job(path)
+
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
         active_jobs = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
         inactive_jobs = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active_jobs]
@@ -59,11 +62,14 @@ def clean_up_leftovers(
     except (JobrunnerError, OSError) as error:
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
         return
+
     shown = shown_url(output)
     # A probe is a test upload, with which a submitter checks the store. It holds no output.
     only_probes = all(PROBE in upload.target for leftover in leftovers for upload in leftover.uploads)
-    if active_jobs or only_probes:  # Unfinished uploads have no job id, and may belong to a running job.
+    # Unfinished uploads have no job id, and may belong to a running job.
+    if active_jobs or only_probes:
         leftovers = [leftover for leftover in leftovers if leftover.job and leftover.job not in active_jobs]
+
     for leftover in leftovers[:_SHOWN_LEFTOVERS_MAX]:
         logger.warning("output %s: %s", shown, _describe(leftover, shlex.quote(shown)))
     if len(leftovers) > _SHOWN_LEFTOVERS_MAX:
@@ -73,7 +79,8 @@ def clean_up_leftovers(
 def _delete_if_ended(location: OutputLocation, job: JobId) -> bool:
     try:
         return location.delete_if_ended(job)
-    except (JobrunnerError, OSError) as error:  # The files may belong to another user. They are then reported.
+    except (JobrunnerError, OSError) as error:
+        # The files may belong to another user. They are then reported.
         logger.debug("job %s: cannot delete its leftovers: %s", job, error)
         return False
 
@@ -82,7 +89,9 @@ def _describe(leftover: Leftover, output: str) -> str:
     gc = f"`jobrunner gc {output} --delete`"
     if not leftover.job:
         return f"there are {len(leftover.uploads)} unfinished uploads; if no other job runs there, {gc} deletes them"
-    if leftover.is_decided:  # The decision to commit the job is recorded, so `recover` can publish its output.
+
+    if leftover.is_decided:
+        # The decision to commit the job is recorded, so `recover` can publish its output.
         return (
             f"job {leftover.job} has not finished its commit. Its files in {leftover.path} are kept, with any output "
             f"that it replaces: see `jobrunner recover {output}` and `jobrunner gc {output}`"

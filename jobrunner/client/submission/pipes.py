@@ -88,7 +88,8 @@ def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:
             logger.warning("reading the input from the terminal; end it with Ctrl-D")
         while True:
             chunk = stream.read(CHUNK_BYTES)
-            if chunk is None:  # Otherwise the input would silently end here.
+            # Fail, rather than let the input end here silently.
+            if chunk is None:
                 raise OSError("it is in non-blocking mode; pipe it through cat")
             yield chunk
             if not chunk or (stream.isatty() and len(chunk) < CHUNK_BYTES):  # A terminal reports EOF only once.

@@ -86,19 +86,24 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
 
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
-    refuse_during_import()  # A worker that imports the user's script must not submit the job again.
+    # A worker that imports the user's script must not submit the job again.
+    refuse_during_import()
     if not isinstance(job, JobDefinition):
         raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
+
     options = resolve_options(SubmitOptions, arguments)
-    refuse_read_outside_task(options["params"] or ())  # Fails if one of these params was already read outside a task.
+    refuse_read_outside_task(options["params"] or ())
+
     if "mode" in arguments:
         job = _with_mode(job, options["mode"])
     graph = _with_incremental(_with_given_input(graph_of(job), options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     _check_reducers(graph, options["reducers"])
+
     output = os.fspath(options["output"])
     if not output:
         raise SpecError(f"{option('output')} must be the path or URL of a directory, not ''")
+
     if command is None:
         command = program_command(sys.argv)
     request = JobRequest(
@@ -111,6 +116,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
         user=options["user"] or this_user(),
         command=command,
     )
+
     if options["job_id"] is None:
         return request
     return msgspec.structs.replace(request, key=make_key(options["job_id"], request))
@@ -147,7 +153,8 @@ def prepare(
     graph = request.graph
     target = target or _check_output(request, settings)
     resumption = _resumption(request, target.url, settings, stores)
-    planned_slots = resumption.planned_slots(slots)  # Like `slots`, but a resumed run may keep its earlier count.
+    # A resumed run may keep its earlier number of slots.
+    planned_slots = resumption.planned_slots(slots)
     if request.limit:
         check_trial_output(request, target)
 
@@ -156,7 +163,8 @@ def prepare(
 
     snapshot = _snapshot_with_inputs(request, division, output_url=target.url)
     bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
-    has_user_classes = bool(snapshot.classes)  # Classes of in-memory input are user code: tasks may call their methods.
+    # Classes of in-memory input are user code: tasks may call their methods.
+    has_user_classes = bool(snapshot.classes)
     # A small query has little input and no user code, so it runs in this process instead of on a cluster.
     is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)
     if not is_small_query:
@@ -164,7 +172,8 @@ def prepare(
 
     reducers = request.options["reducers"] or 0
     if graph.has_reduce and not reducers:
-        input_bytes = 0 if request.limit else division.data_bytes  # With a limit, the job reads very little.
+        # With a limit, the job reads very little.
+        input_bytes = 0 if request.limit else division.data_bytes
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffle = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
@@ -180,12 +189,13 @@ def prepare(
     elif len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
         from jobrunner.client.submission.stored_listing import with_stored_listing
 
-        plan = with_stored_listing(plan, spools)  # Moves the files and splits from the plan to large blobs.
+        plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
     built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=wall_ms())
     submit = msgspec.structs.replace(built.submit, traffic=traffic.since_planning_started())
     built = msgspec.structs.replace(built, submit=submit)
-    refuse_read_outside_task(request.params)  # Check again: planning ran custom formats, which may call param().
+    # Check again: planning ran custom formats, which may call param().
+    refuse_read_outside_task(request.params)
     _log_plan_warnings(request, plan)
     return built if one_host else _with_split_locations(built, settings)
 
@@ -199,7 +209,8 @@ def _snapshot_with_inputs(request: JobRequest, division: InputDivision, *, outpu
 
 
 def _slot_bytes(settings: Settings, slots: int) -> int:
-    from jobrunner.worker.resources import memory_share  # A small query must not import the worker package.
+    # A small query must not import the worker package.
+    from jobrunner.worker.resources import memory_share
 
     return memory_share(settings.worker.memory_bytes, slots=max(1, slots))
 
@@ -208,7 +219,8 @@ def this_user() -> str:
     """Return the name under which jobs are submitted by default."""
     try:
         return getpass.getuser()
-    except (OSError, KeyError, ImportError):  # A container's user may have no name.
+    except (OSError, KeyError, ImportError):
+        # A container's user may have no name.
         return ""
 
 
@@ -326,12 +338,14 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         raise SpecError("the output is the URL of a database, which needs write_database or the format Database")
     else:
         committer = choose_committer(request.output, settings.output.commit)
+
     by_source = zip(graph.sources, _file_urls(request), strict=True)
     files = tuple(url for source, urls in by_source if not source.is_for_checks for url in urls)
     non_file_inputs = list[tuple[str, InputFormat]]()
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):
             non_file_inputs += [(url, format) for url in urls]
+
     output_request = OutputRequest(
         url=request.output,
         mode=request.file_mode,
@@ -380,7 +394,8 @@ def _check_partitioning(graph: JobGraph, url: str) -> None:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)
         old_partitions = partitions_of((part.output, part.name) for part in manifest.files)
-    except (*NOT_FOUND_ERRORS, JobrunnerError):  # There is no output, or it has no manifest.
+    except (*NOT_FOUND_ERRORS, JobrunnerError):
+        # There is no output, or it has no manifest.
         return
     formats = {**graph.outputs, **graph.named_outputs}
     columns = {name: list(format.partitioning()) for name, format in formats.items()}
@@ -402,7 +417,8 @@ def sentinel(plan: "JobPlan") -> Iterator[None]:
     try:
         yield
     except JobrunnerError as error:
-        if not isinstance(error, Unknown):  # Unknown means that the masters may have accepted the job.
+        # Unknown means that the masters may have accepted the job.
+        if not isinstance(error, Unknown):
             with contextlib.suppress(OSError):
                 committer.delete_sentinel()
         raise
@@ -420,7 +436,8 @@ def _resumption(
     if options["ignore_code_changes"] and not options["resume"]:
         raise SpecError(f"{option('ignore_code_changes', True)} needs {option('resume', True)}")
     retention = settings.resume
-    if request.limit:  # This run reads only the first records, so no later run can reuse its work.
+    if request.limit:
+        # This run reads only the first records, so no later run can reuse its work.
         retention = msgspec.structs.replace(retention, bytes_max=0)
     checkpoint = ""
     if options["checkpoint"]:
@@ -487,6 +504,7 @@ def _list_input(
         index for index, source in enumerate(sources) if source.format.open_source().shows_file_names
     }
     file_urls = _file_urls(request)
+
     prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
@@ -494,17 +512,23 @@ def _list_input(
         if scan_listing := source.format.open_source().scan_listing:
             prelisted[index] = scan_listing.files
             warnings += scan_listing.warnings
+
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
     for index in prelisted:
         file_urls[index] = ()
-    if pipes:  # Fail for a missing file before consuming a pipe.
+
+    # Fail for a missing file before consuming a pipe.
+    if pipes:
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
     stored_pipes = {url: store_pipe(url, spools) for url in pipes}
+
     listing = list_sources(file_urls, record_sources=sources_with_file_names, stored=stored_pipes)
     listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
+
     files = list[PlannedInput]()
-    bytes_max = logged_bytes_max(settings.limits)  # The data of splits beyond this size goes to a large blob.
+    # The data of splits beyond this size goes to a large blob.
+    bytes_max = logged_bytes_max(settings.limits)
     for index, (urls, format) in enumerate(request.sources()):
         if isinstance(format, FileInputFormat):
             files += [file for file in listed if file.source == index]
@@ -519,6 +543,7 @@ def _list_input(
             if incremental := sources[index].incremental:
                 context = with_planning(context, table_scans=incremental.table_scans())
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
+
     check_utf8("input", [file.url for file in files])
     return files
 
@@ -533,7 +558,9 @@ def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, re
     graph = request.graph
     if not graph.samples_input:
         return None
-    if request.limit:  # Sampling would map records beyond the limit, so send all keys to one reducer instead.
+
+    # Sampling would map records beyond the limit, so send all keys to one reducer instead.
+    if request.limit:
         return cut_points((), reducers)
     from jobrunner.client.submission.input_sampler import sample_cuts
     from jobrunner.engine.planner.build import input_plans

@@ -28,6 +28,7 @@ def find_increments(
                 raise SpecError(
                     f"incremental: {address} is also the output, so each run would read the last one's rows"
                 )
+
             end = TablePosition(snapshot.version, snapshot.digest(), _table_names(url, address, snapshot))
             start = loaded.get(snapshot.table_id)
             try:
@@ -42,6 +43,7 @@ def find_increments(
                     'this job once with the same options but mode="overwrite", which also replaces the rows from other '
                     "sources"
                 ) from None
+
         increment = TableIncrement(
             address=address,
             location=snapshot.location,
@@ -66,17 +68,21 @@ def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple
                 "another version; write one of them to a new table"
             )
     advanced = [increment for increment in by_id.values() if increment.end != increment.start]
-    return {  # Version -1 is an Iceberg table without snapshots.
+    # Version -1 is an Iceberg table without snapshots.
+    return {
         increment.table_id: (increment.start, increment.end) for increment in advanced if increment.end.version >= 0
     }
 
 
 def _table_names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
     """Return the names by which a later run notices that another table has replaced this one."""
-    if address.sink.has_catalog:  # Some catalogs give each table a new location.
+    # Some catalogs give each table a new location.
+    if address.sink.has_catalog:
         catalog = [address.catalog.get(key, "") for key in ("name", "uri", "warehouse")]
         return snapshot.location, " ".join([*catalog, address.name])
-    if is_local(url):  # A symbolic link may later point to another table.
+
+    # A symbolic link may later point to another table.
+    if is_local(url):
         return snapshot.location, os.path.abspath(url)
     return (snapshot.location,)
 

@@ -21,7 +21,8 @@ def with_stored_listing(plan: JobPlan, spools: BlobSpools) -> JobPlan:
 
     records = [encode_split(plan.split(number)) for number in range(len(plan.splits))]
     journal = None
-    if plan.resume is not None and plan.resume.bytes_max:  # Finished work is kept locally, for a later run to resume.
+    if plan.resume is not None and plan.resume.bytes_max:
+        # Finished work is kept locally, for a later run to resume.
         journal = store("<record of the run>", [encode_records(run_of(plan))])
     listing = StoredListing(
         splits=store("<splits>", pack_records(records)),

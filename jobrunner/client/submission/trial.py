@@ -21,7 +21,8 @@ def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
     from jobrunner.commit.reader import NoOutput, manifest_of, open_output
 
-    if request.file_mode == "error":  # Nothing is replaced. Tables have this mode too: a trial may only create them.
+    if request.file_mode == "error":
+        # Nothing is replaced. Tables have this mode too: a trial may only create them.
         return
     try:
         is_trial = bool(manifest_of(open_output(target.url)).limit)

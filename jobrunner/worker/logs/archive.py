@@ -71,7 +71,8 @@ class LogArchive:
                 for stream in STREAMS:
                     self._copy_stream(attempt, stream)
                 break
-            except Exception as error:  # Each storage library raises its own exception types.
+            except Exception as error:
+                # Each storage library raises its own exception types.
                 if delay_s is None or self._is_closed.wait(delay_s):
                     logger.warning("%s: cannot upload its logs to %s: %s", attempt, shown_url(self._url), error)
                     break
@@ -86,7 +87,8 @@ class LogArchive:
     def _copy_stream(self, attempt: AttemptId, stream: str) -> None:
         try:
             data = Path(log_directory(self._cluster_dir, attempt), stream).read_bytes()
-        except FileNotFoundError:  # The attempt wrote nothing to this stream.
+        except FileNotFoundError:
+            # The attempt wrote nothing to this stream.
             return
 
         url = f"{self._url}/{attempt}/{stream}"

@@ -57,7 +57,8 @@ class StreamLog:
 
     def close(self) -> None:
         if self._file is not None:
-            with contextlib.suppress(OSError), self._file as file:  # A full disk must not crash the agent.
+            # A full disk must not crash the agent.
+            with contextlib.suppress(OSError), self._file as file:
                 if self._dropped:
                     file.write(f"\n[{self._dropped} more bytes dropped: attempt.log_bytes_max]\n".encode())
             self._file = None
@@ -108,7 +109,8 @@ def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, 
             start = clamp_offset(offset, total)
             file.seek(start)
             return LogChunk(file.read(bytes_max), start, total)
-    except FileNotFoundError:  # The attempt wrote nothing, or its job's logs were deleted.
+    except FileNotFoundError:
+        # The attempt wrote nothing, or its job's logs were deleted.
         if not os.path.isdir(os.path.join(cluster_dir, "jobs", attempt.job)):
             return None
         return LogChunk(b"", 0, 0)

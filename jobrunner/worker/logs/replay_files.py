@@ -31,7 +31,8 @@ def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str, large
             os.link(blob, target)
         except FileExistsError:
             continue
-        except OSError:  # Hard links do not work across file systems.
+        except OSError:
+            # Hard links do not work across file systems.
             write_atomically(target, Path(blob).read_bytes(), sync_file=False, sync_name=False)
     for blob in large_blobs:
         with contextlib.suppress(FileExistsError):
