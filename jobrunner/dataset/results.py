@@ -309,7 +309,8 @@ def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite) -> Node:
 
     schema = compiled.optimized.row_schemas[compiled.optimized.root]
     if not schema.is_open:
-        return ReadNode(call, (), Input((url,), Arrow(), on_error="fail"))
+        # Without `columns`, a directory such as `day=1` in the path would add one.
+        return ReadNode(call, (), Input((url,), Arrow(columns=tuple(schema.types)), on_error="fail"))
 
     lines = ReadNode(call, (), Input((url,), Text(encoding="utf-8"), on_error="fail"))
     decoded = partial(DecodeNode, call, (lines,), limits=CallLimits(), stored_schema=schema)

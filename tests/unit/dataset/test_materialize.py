@@ -97,3 +97,9 @@ def test_files_go_at_the_end_of_the_program_or_with_the_next_one(tmp_path: Path)
     assert list(temporary.glob("*/out/_SUCCESS"))
     assert run("exit") == 0
     assert not list(temporary.glob("*/out"))
+
+
+def test_path_of_the_stored_result_adds_no_column(tmp_path: Path) -> None:
+    table = pa.table({"n": [1, 2], "a.b": [3, 4]})
+    stored = jr.from_arrow(table).materialize(inline=True, output=tmp_path / "day=1" / "n=7")
+    assert stored.to_arrow(inline=True) == table
