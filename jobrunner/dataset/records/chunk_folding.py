@@ -22,6 +22,7 @@ from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import concatenated, piece_bytes, take
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 
+_BUFFERED_ROWS_MAX = 8 * BATCH_ROWS
 _ROWS_PER_GROUP_MIN = 4  # Below this, partial results take longer to shuffle than the rows.
 
 
@@ -35,6 +36,7 @@ class ChunkFolder:
         self._key_count = len(self._key.fields)
         self._buffered: list[pa.RecordBatch] = []
         self._buffered_rows = self._buffered_bytes = 0
+        self._rows_max = BATCH_ROWS
         self._should_fold = True
 
     def pairs(self, chunks: Iterator[Chunk]) -> Iterator[Iterable[Pair]]:
@@ -43,7 +45,7 @@ class ChunkFolder:
         for chunk in chunks:
             columns = [*keys.evaluate(chunk), *inputs.evaluate(chunk)]
             batch = self._foldable_batch(columns, len(chunk))
-            is_full = self._buffered_rows >= BATCH_ROWS or self._buffered_bytes >= piece_bytes()
+            is_full = self._buffered_rows >= self._rows_max or self._buffered_bytes >= piece_bytes()
             if self._buffered and (batch is None or is_full or batch.schema != self._buffered[0].schema):
                 yield self._fold_buffered()
             if batch is None:
@@ -77,6 +79,10 @@ class ChunkFolder:
             # Stop trying once a full batch has had too many groups.
             self._should_fold = len(batch) < BATCH_ROWS
             return self._unfolded_pairs(_columns_of(batch), len(batch))
+
+        # Folding pays, and a larger buffer sends each key less often.
+        self._rows_max = _BUFFERED_ROWS_MAX
+
         partials = []
         for result in self._results:
             column = batch.column(self._key_count + result.column) if result.field else None
