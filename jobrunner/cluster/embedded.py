@@ -23,7 +23,6 @@ import select
 import shlex
 import signal
 import socket
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -33,10 +32,10 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
-from jobrunner.cluster import run_directory
 from jobrunner.cluster.addresses import BindAddress
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.prefork import import_shared_modules, take_fork_server
+from jobrunner.cluster.run_directory import RunDirectory, killed_runs
 from jobrunner.cluster.web.access.run_link import run_link
 from jobrunner.engine.resume.retention import cache_store, expire  # The finished work in the user's cache.
 from jobrunner.protocol.rpc.address import split_address
@@ -81,6 +80,7 @@ class EmbeddedCluster:
     def __init__(self, directory: ClusterDir, supervisor: socket.socket, pids: list[int], directory_lock: int) -> None:
         """Take ownership of `directory_lock`, the descriptor that marks the directory as in use until `stop`."""
         self.directory = directory.path
+        self._run = RunDirectory(self.directory)
         self.cluster_id = directory.cluster_id
         self.token = directory.token
         self.addresses = directory.addresses
@@ -132,14 +132,14 @@ class EmbeddedCluster:
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""
         self._is_kept = True
-        run_directory.mark_kept(self.directory)
+        self._run.mark_kept()
         if self.ray_workers is not None:
             self.ray_workers.scaler.save_logs()
 
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
         self._is_between_jobs = False
-        run_directory.record_job(self.directory, job, output)
+        self._run.record_job(job, output)
         self._job_count += 1
         self._retention = self.settings.resume
         threading.Thread(target=_delete_killed_runs, args=(self._retention,), name="killed-runs", daemon=True).start()
@@ -192,10 +192,10 @@ class EmbeddedCluster:
     def end_job(self) -> None:
         """Clean up after a job as `stop` does, but keep the cluster running."""
         self._save_or_delete_finished_work()
-        run_directory.forget_job(self.directory)
+        self._run.forget_job()
         # An earlier job has failed, and its error names this directory.
         if self._is_kept:
-            run_directory.mark_kept(self.directory)
+            self._run.mark_kept()
         self._committed_lineage = ""
         self._retention = None
         self._on_failure = None
@@ -232,7 +232,7 @@ class EmbeddedCluster:
                 for lineage in cache_store().superseded_by(self._committed_lineage):
                     cache_store().delete(lineage)
         elif self._retention is not None:
-            run_directory.save_finished_work(self.directory, self._retention)
+            self._run.save_finished_work(self._retention)
 
 
 def _is_listening(address: str) -> bool:
@@ -258,8 +258,9 @@ class EmbeddedLauncher:
         With `ray`, workers run on the Ray cluster at that address ("" for the default), after a call of `join_ray`.
         Raises JobrunnerError, leaving no process running.
         """
-        path = Path(tempfile.mkdtemp(prefix=run_directory.PREFIX))
-        directory_lock = run_directory.lock_directory(path)
+        run = RunDirectory.create()
+        path = run.path
+        directory_lock = run.lock()
         try:
             section = msgspec.structs.replace(settings.cluster, masters=masters or settings.cluster.masters)
             settings = msgspec.structs.replace(settings, cluster=section)
@@ -271,7 +272,7 @@ class EmbeddedLauncher:
             directory = create_cluster_dir(path, settings, workers=workers, slots=slots)
             for master_id in range(section.masters):
                 directory.init_master(master_id)
-            run_directory.mark_temporary(path)
+            run.mark_temporary()
             self._supervisor.sendall(str(path).encode() + b"\n")
             cluster = EmbeddedCluster(directory, self._supervisor, self._pids, directory_lock)
             if ray is not None:
@@ -293,9 +294,9 @@ class EmbeddedLauncher:
 
 def _delete_killed_runs(limits: ResumeSection) -> None:
     """Delete killed runs and expired work while the job runs. If this run exits first, the next one continues."""
-    for path in run_directory.killed_runs():
-        if run_directory.delete_killed_run(path, keep_record=True):
-            logger.info("deleted %s, left by a killed run", path)
+    for run in killed_runs():
+        if run.delete_if_killed(keep_record=True):
+            logger.info("deleted %s, left by a killed run", run.path)
     expire(cache_store().url, limits)
 
 
@@ -404,7 +405,7 @@ class _Supervisor:
 
         # The command may have been killed between two runs, leaving its directory behind.
         if self._children:
-            run_directory.delete_if_no_job(self._path)
+            RunDirectory(self._path).delete_if_idle()
         return 0
 
     def _start(self, path: Path) -> None:
@@ -413,14 +414,16 @@ class _Supervisor:
         self._path = path
 
         # Children inherit the lock, so it is held while any of them is alive.
-        run_directory.lock_directory(path)
+        run = RunDirectory(path)
+        run.lock()
+
         directory = ClusterDir.read(path)
         settings = directory.settings()  # The children inherit the parsed file.
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
             # Import once for all children. Without these features, a cluster rarely uses HTTP.
             import_http()
         if settings.resume.bytes_max:
-            self._work_caches = run_directory.finished_work_directories(path)
+            self._work_caches = run.finished_work_directories()
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._run_master, directory, daemon.id)))
         for daemon in directory.file.workers:

@@ -26,7 +26,7 @@ from jobrunner.cluster.directory import (
     free_ports,
     locked,
 )
-from jobrunner.cluster.run_directory import mark_kept
+from jobrunner.cluster.run_directory import RunDirectory
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
@@ -58,7 +58,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
             cluster.check_local()
             cluster.check_rules(settings)
             # If a killed `jobrunner run` left this directory, later runs must not delete it.
-            mark_kept(directory)
+            RunDirectory(directory).mark_kept()
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)

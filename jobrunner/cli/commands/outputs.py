@@ -115,16 +115,16 @@ def _gc_output(where: ClusterOptions, output: str, *, delete: bool, yes: bool) -
 
 
 def _gc_runs(*, delete: bool) -> None:
-    from jobrunner.cluster.run_directory import delete_killed_run, killed_runs
+    from jobrunner.cluster.run_directory import killed_runs
 
     directories = killed_runs()
-    for path in directories:
+    for run in directories:
         if not delete:
-            print(f"{path}: left by a killed run")
-        elif delete_killed_run(path):
-            print(f"deleted: {path}")
+            print(f"{run.path}: left by a killed run")
+        elif run.delete_if_killed():
+            print(f"deleted: {run.path}")
         else:
-            print(f"{path}: cannot be deleted", file=sys.stderr)
+            print(f"{run.path}: cannot be deleted", file=sys.stderr)
     if not directories:
         print("no leftovers from killed runs")
 

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Callable
 
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.cluster.run_directory import forget_job, killed_runs_of
+from jobrunner.cluster.run_directory import killed_runs_of
 from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.object_store.paths import PROBE
@@ -48,10 +48,9 @@ def clean_up_leftovers(
             committer = choose_committer(output, settings.output.commit)
         location = committer.open_location(output)
 
-        # `path` is the directory of the run's embedded cluster.
-        for path, killed_run in killed_runs_of(output):
-            location.discard(killed_run.job)
-            forget_job(path)
+        for run, killed_job in killed_runs_of(output):
+            location.discard(killed_job)
+            run.forget_job()
 
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
         active_jobs = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}

@@ -84,12 +84,12 @@ def python_environment() -> dict[str, str]:
 
 
 def _clean_up_run(directory: Path) -> None:
-    from jobrunner.cluster.run_directory import delete_killed_run  # Lazy, because actors import this module.
+    from jobrunner.cluster.run_directory import RunDirectory  # Lazy, because actors import this module.
 
     for _ in range(_TRIES):
         time.sleep(_ACTOR_EXIT_S)
         # Leaves a note for a later run to clean up an object store.
-        delete_killed_run(directory, keep_record=True)
+        RunDirectory(directory).delete_if_killed(keep_record=True)
         if not any(directory.glob("master-*")):
             return
 

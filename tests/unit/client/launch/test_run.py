@@ -16,7 +16,7 @@ from jobrunner.client.launch.progress import Outcome
 from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.submission.preparation import make_request, prepare
-from jobrunner.cluster.run_directory import record_job
+from jobrunner.cluster.run_directory import RunDirectory
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.protocol.client import JobState, KillJob
 from jobrunner.protocol.status import JobStatus
@@ -295,7 +295,7 @@ def test_leftovers_of_killed_run_are_deleted(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     Path("jobrunner-run").mkdir()
-    record_job(tmp_path / "jobrunner-run", job_id_from_number(2), str(tmp_path / "data/out"))
+    RunDirectory(tmp_path / "jobrunner-run").record_job(job_id_from_number(2), str(tmp_path / "data/out"))
     commit = commit_fixtures.make_commit(tmp_path / "data/out", 2)
     commit_fixtures.prepare(commit)
     assert Path(commit.paths.staging).exists()

@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.cluster import run_directory
-from jobrunner.cluster.run_directory import delete_killed_run, killed_runs, lock_directory, mark_kept, record_job
+from jobrunner.cluster.run_directory import RunDirectory, killed_runs
 from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.directory.maintenance import DirectoryLocation, recover
 from jobrunner.commit.directory.staging import move_to_trash
@@ -37,7 +37,7 @@ def run(tmp_path: Path, output: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     path = tmp_path / "jobrunner-run"
     path.mkdir()
-    record_job(path, KILLED, str(output))
+    RunDirectory(path).record_job(KILLED, str(output))
     return path
 
 
@@ -68,18 +68,18 @@ def test_possibly_running_job_is_only_reported(
 ) -> None:
     prepare(commit := make_commit(output, 2))
     if doubt == "alive":
-        held = lock_directory(run)
+        held = RunDirectory(run).lock()
         request.addfinalizer(lambda: os.close(held))
     elif doubt == "kept":
-        mark_kept(run)
+        RunDirectory(run).mark_kept()
     elif doubt == "gone":
         run.rename(run.with_name("elsewhere"))
     else:
         with pytest.MonkeyPatch.context() as patch:
             other = msgspec.structs.replace(this_host(), hostname="other", boot_id="other")
             patch.setattr(run_directory, "this_host", lambda: other)
-            record_job(run, KILLED, str(output))
-    delete_killed_run(run)
+            RunDirectory(run).record_job(KILLED, str(output))
+    RunDirectory(run).delete_if_killed()
     clean_up_leftovers(str(output), NEXT, Settings())
     assert os.listdir(commit.paths.attempts)
     assert commit.paths.staging in caplog.text and f"`jobrunner gc {output} --delete`" in caplog.text
@@ -89,7 +89,7 @@ def test_run_waits_for_remaining_processes_of_killed_run(
     run: Path, output: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare(make_commit(output, 2))
-    held = lock_directory(run)
+    held = RunDirectory(run).lock()
     monkeypatch.setattr(run_directory, "process_alive", lambda _: False)
     monkeypatch.setattr(run_directory.time, "sleep", lambda _: os.close(held))
     clean_up_leftovers(str(output), NEXT, Settings())
@@ -181,7 +181,7 @@ def test_leftovers_of_another_user_are_only_reported(output: Path, caplog: pytes
 def test_old_output_in_trash_of_killed_retraction_is_kept(run: Path, output: Path) -> None:
     old = stop_replacement_at("commit.replace.moved", output)
     move_to_trash(make_commit(output, 2).paths, PosixDisk())
-    assert delete_killed_run(run)
+    assert RunDirectory(run).delete_if_killed()
     assert [one.is_decided for one in open_location(str(output)).leftovers()] == [True], (
         "gc would delete an undecided commit"
     )
@@ -210,6 +210,6 @@ def test_other_runs_delete_local_files_and_keep_record_for_remote_store(run: Pat
     prepare(make_commit(output, 2))
     on_store = run.with_name("jobrunner-store")
     (on_store / "worker-0").mkdir(parents=True)
-    record_job(on_store, NEXT, "s3://bucket/out")
-    assert [delete_killed_run(path, keep_record=True) for path in killed_runs()] == [True, False]
+    RunDirectory(on_store).record_job(NEXT, "s3://bucket/out")
+    assert [killed.delete_if_killed(keep_record=True) for killed in killed_runs()] == [True, False]
     assert beside(output) == [] and os.listdir(on_store) == ["temporary"]
