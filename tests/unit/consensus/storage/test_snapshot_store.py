@@ -1,6 +1,7 @@
 """Tests for snapshots: file format, crash safety, log compaction and transfer."""
 
 import asyncio
+import threading
 from pathlib import Path
 from random import Random
 
@@ -16,7 +17,7 @@ from jobrunner.consensus.storage.snapshot_store import CACHED_BYTES_MIN, newest_
 from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.errors import CorruptData, LogTooNew
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.files import RealFileSystem
+from jobrunner.support.system.files import FileHandle, RealFileSystem
 from tests.support.consensus.drivers import Group, add, until
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles, PowerCut
 from tests.support.consensus.group import load_log
@@ -283,3 +284,55 @@ def test_log_opens_if_it_replaces_entries_of_deleted_segments() -> None:
     store.drop_prefix(4)
     log = reopen(disk).log
     assert tuple(log.slice(log.first_index, log.last_index, 1 << 20)) == replacements
+
+
+class ObservedLock:
+    """A lock that sets an event when a thread has to wait for it."""
+
+    def __init__(self, contended: threading.Event) -> None:
+        self._lock = threading.Lock()
+        self._contended = contended
+
+    def __enter__(self) -> None:
+        if not self._lock.acquire(blocking=False):
+            self._contended.set()
+            self._lock.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+
+def test_snapshot_install_during_snapshot_creation_is_safe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lagging follower does both. If one removed the other's file, the master would crash."""
+    blocked_or_done = threading.Event()
+    installed = []
+
+    def install() -> None:
+        installed.append(store.install(SaveRequest(HardState(2, None, 90), (), Snapshot(90, 2, GROUP, b"theirs"))))
+        blocked_or_done.set()
+
+    installer = threading.Thread(target=install)
+
+    class InterleavingFiles(RealFileSystem):
+        def open(self, path: str) -> FileHandle:  # type: ignore[override]
+            # The member's own snapshot is written but not yet open. Let the installation get as far as it can.
+            if path.endswith("20.snapshot") and not blocked_or_done.is_set():
+                installer.start()
+                assert blocked_or_done.wait(60)
+            return super().open(path)
+
+    files = InterleavingFiles()
+    directory = str(tmp_path / "store")
+    init_store(directory, cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=files)
+    store = LogStore.open(directory, SETTINGS, files)
+    monkeypatch.setattr(store, "_snapshots_lock", ObservedLock(blocked_or_done))
+
+    own = store.save_snapshot(Snapshot(20, 1, GROUP, b"ours"))
+    installer.join(60)
+    assert own.data() == b"ours"
+    assert installed[0].data() == b"theirs"
+    store.close()
+
+    reopened = LogStore.open(directory, SETTINGS, files)
+    assert reopened.snapshot is not None and reopened.snapshot.index == 90
+    reopened.close()

@@ -4,11 +4,13 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.group.backup import TOKEN_MAX
-from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.leader.controller import LOST_WORKERS_KEPT_MAX, ORPHAN_BLOB_S, Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.placement_rule import FailureTracker
 from jobrunner.master.scheduling.scheduler import STARTING_JOBS_MAX
+from jobrunner.master.state.commands import EndSession, PutChunk
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.client import StageSpec
@@ -375,3 +377,26 @@ def test_fast_failures_do_not_make_healthy_workers_look_slow(cluster: FakeCluste
         else:
             cluster.leader.on_report(healthy, [MapResult(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
     assert not cluster.leader.health.is_avoided(healthy)
+
+
+def test_oldest_lost_workers_are_dropped(cluster: FakeCluster) -> None:  # noqa: F811
+    """If each restart uses a new directory, the state would otherwise grow without bound."""
+    for name in range(LOST_WORKERS_KEPT_MAX + 3):
+        cluster.propose(EndSession(cluster.register(name), "gone"))
+    cluster.tick()
+    assert list(cluster.state.sessions.lost) == [f"dir{name}" for name in range(3, LOST_WORKERS_KEPT_MAX + 3)]
+
+
+def test_queried_blob_is_retained_for_its_job(cluster: FakeCluster) -> None:  # noqa: F811
+    """It could otherwise be dropped just before the job that references it arrives."""
+    code = blob_hash(b"code")
+    cluster.propose(PutChunk(code, 0, 4, b"code"))
+    cluster.tick()
+    cluster.now += ORPHAN_BLOB_S - 1
+    cluster.leader.touch_blobs([code], cluster.now)
+    cluster.now += 2
+    cluster.tick()
+    assert code in cluster.state.blobs.complete
+    cluster.now += ORPHAN_BLOB_S
+    cluster.tick()
+    assert not cluster.state.blobs.names()
