@@ -329,6 +329,22 @@ def staying_connected(connection: str) -> Iterator[None]:
         yield
 
 
+def live_nodes() -> dict[str, RayNode]:
+    """Return the live nodes by their ids."""
+    ray_state = importlib.import_module("ray._private.state")
+    free = ray_state.available_resources_per_node()
+    totals = ray_state.total_resources_per_node()
+    draining = draining_nodes()
+
+    nodes = {}
+    for node in import_ray().nodes():
+        id = node["NodeID"]
+        if node["Alive"]:
+            total = totals.get(id, node["Resources"])
+            nodes[id] = RayNode(total, free.get(id, total), draining.get(id), labels=node["Labels"])
+    return nodes
+
+
 def ray_view() -> RayView:
     """Return the live nodes, and what waits for them. Ray does not report requests that are bound to one node."""
     protocol = importlib.import_module("ray.core.generated.autoscaler_pb2")
@@ -338,16 +354,7 @@ def ray_view() -> RayView:
     autoscaler = status.autoscaling_state
 
     # The autoscaler's figures are up to a second old, so the nodes come from other calls.
-    ray_state = importlib.import_module("ray._private.state")
-    free = ray_state.available_resources_per_node()
-    totals = ray_state.total_resources_per_node()
-    draining = draining_nodes()
-    nodes = {}
-    for node in import_ray().nodes():
-        id = node["NodeID"]
-        if node["Alive"]:
-            total = totals.get(id, node["Resources"])
-            nodes[id] = RayNode(total, free.get(id, total), draining.get(id), labels=node["Labels"])
+    nodes = live_nodes()
 
     pending = [_pending_group(group) for group in state.pending_gang_resource_requests if group.requests]
     pending += _pending_tasks(state.pending_resource_requests)

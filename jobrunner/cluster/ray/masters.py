@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.cluster.directory import CLUSTER_FILE, SEEDS_FILE, ClusterDir, Daemon, write_private
 from jobrunner.cluster.members import MasterGroup, connect_to_group, promote
 from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, MasterActor, master_cluster_directory
-from jobrunner.cluster.ray.head import import_ray, ray_view
+from jobrunner.cluster.ray.head import import_ray, live_nodes
 from jobrunner.cluster.ray.nodes import RayNode
 from jobrunner.cluster.ray.placement import Actor, actors_of, call_actors, create_actor, on_node, results_of
 from jobrunner.protocol.cluster import AddMaster, MasterMember, RemoveMaster
@@ -73,7 +73,7 @@ def start_masters(cluster: ClusterDir) -> None:
 
     pattern = cluster.settings().ray.directory
     find_members = import_ray().remote(num_cpus=0)(_stored_members)
-    nodes = list(ray_view().nodes)
+    nodes = list(live_nodes())
     members = [daemon.member for daemon in missing]
     calls = [find_members.options(scheduling_strategy=on_node(node)).remote(pattern, members) for node in nodes]
     members_by_node = dict(zip(nodes, results_of(calls), strict=True))
@@ -107,7 +107,7 @@ def _start_first_masters(cluster: ClusterDir) -> None:
     for actor in actors_of(cluster, "master").values():
         _stop_actor(actor, deletes=True)
 
-    nodes = ray_view().nodes
+    nodes = live_nodes()
     occupied: list[str] = []
     actors = []
     for number in range(cluster.settings().cluster.masters):
@@ -179,7 +179,7 @@ class MasterReplacer:
 
     async def _repair(self) -> None:
         """Remove surplus members and actors, and replace at most one master."""
-        nodes = ray_view().nodes
+        nodes = live_nodes()
         actors = self._live_actors(nodes)
         statuses: dict[str, DaemonStatus] = call_actors(actors, "status", timeout_s=_CALL_TIMEOUT_S)
         now = time.monotonic()
