@@ -205,14 +205,14 @@ class Output(NoPublicConstructor):
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
-            return self._storage.iterate(format.open_sink().read_back(self._stored_part(part, {})))
+            return self._storage.iterate(lambda: format.open_sink().read_back(self._stored_part(part, {})))
         return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
         defaults = dict.fromkeys(columns) | _partition_values(part, columns)
-        rows = self._storage.iterate(format.open_sink().read_rows(self._stored_part(part, columns)))
+        rows = self._storage.iterate(lambda: format.open_sink().read_rows(self._stored_part(part, columns)))
         return (defaults | row if type(row) is dict else row for row in rows)
 
     def _verify_empty(self, part: Part) -> Iterator[object]:

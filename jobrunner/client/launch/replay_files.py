@@ -13,6 +13,7 @@ from jobrunner.client.launch.replay_plan import plan_replay
 from jobrunner.client.remote.client import Client, remote_cluster
 from jobrunner.client.remote.worker_files import WorkerFiles
 from jobrunner.commit.directory.paths import hidden_name
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.plan import decode_plan, encode_plan
 from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
@@ -36,7 +37,9 @@ class ReplaySource(msgspec.Struct, frozen=True):
     def prepare(self, attempt: AttemptId, new_job: JobGraph | None, *, work_directory: Path, token: str) -> Replay:
         """Write the plan and the code for a replay next to `work_directory`. `new_job` replaces the submitted code."""
         plan, _ = plan_of(str(self.plan), attempt)
-        plan, code = plan_replay(plan, self.code.read_bytes(), attempt, self.stores, new_job)
+        with StorageOptions(plan.storage).applied():
+            plan, code = plan_replay(plan, self.code.read_bytes(), attempt, self.stores, new_job)
+
         work_directory.with_name("plan").write_bytes(encode_plan(plan))
         work_directory.with_name("code").write_bytes(code)
         # Tasks look for blobs next to the plan.

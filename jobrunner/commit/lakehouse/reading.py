@@ -39,13 +39,13 @@ class TableOutput(Output):
         return list(self._contents.schema.names)
 
     def __iter__(self) -> Iterator[Any]:
-        return (row for batch in self._storage.iterate(self._contents.read()) for row in rows_of(batch))
+        return (row for batch in self._storage.iterate(self._contents.read) for row in rows_of(batch))
 
     def lines(self) -> Iterator[str]:
         raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
 
     def _batch_reader(self) -> "pa.RecordBatchReader":
-        return pa.RecordBatchReader.from_batches(self._contents.schema, self._storage.iterate(self._contents.read()))
+        return pa.RecordBatchReader.from_batches(self._contents.schema, self._storage.iterate(self._contents.read))
 
     def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset that holds all rows in memory."""

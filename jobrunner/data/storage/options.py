@@ -6,7 +6,7 @@ its `contextvars` context, so a format needs only a URL to open a file, and othe
 
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import cached_property
@@ -56,10 +56,11 @@ class StorageOptions:
         finally:
             _applied.reset(token)
 
-    def iterate(self, items: Iterator[T]) -> Iterator[T]:
-        """Apply these options while `items` produces each item, but not while the caller consumes it."""
+    def iterate(self, read: Callable[[], Iterable[T]]) -> Iterator[T]:
+        """Apply these options to `read` and while it produces each item, but not while the caller consumes one."""
         context = copy_context()
         context.run(_applied.set, self)
+        items = context.run(lambda: iter(read()))
         return map(context.run, repeat(next), repeat(items))
 
     def dedicate_process(self) -> None:

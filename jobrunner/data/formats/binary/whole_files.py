@@ -11,6 +11,7 @@ import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, FileSource, ReadContext, RecordReader
 from jobrunner.data.storage.filesystem import check_unchanged_if_needed, open_input, read_exactly
+from jobrunner.data.storage.options import current_storage
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import StorageFailed
@@ -28,11 +29,13 @@ class File(NoPublicConstructor):
     Reading fails the job if the file has changed since submission. Storage errors name the file and are retried.
     """
 
-    __slots__ = ("_planned",)
+    __slots__ = ("_planned", "_storage")
     _created_by = "read_files() or the input format Files()"
 
     def _initialize(self, planned: InputFile) -> None:
         self._planned = planned  # The file's URL, size and version at submission.
+        # The file may be read in a thread that the user has started, or after `collect` has returned it.
+        self._storage = current_storage()
 
     @property
     def path(self) -> str:
@@ -52,7 +55,7 @@ class File(NoPublicConstructor):
         planned = self._planned
         if planned.url.startswith("/") and (data := _read_local(planned)) is not None:
             return data
-        with _storage_errors(planned):
+        with self._storage.applied(), _storage_errors(planned):
             with open_input(planned) as stream:
                 if planned.bytes == UNSIZED:
                     data = stream.read()
@@ -76,7 +79,7 @@ class File(NoPublicConstructor):
         """
         if mode not in ("r", "rt") and (mode != "rb" or options):
             raise ValueError(f"{self!r}.open(): mode must be 'r', or 'rb' without options, not {mode!r}")
-        with _storage_errors(self._planned):
+        with self._storage.applied(), _storage_errors(self._planned):
             check_unchanged_if_needed(self._planned)
             raw = _CheckedFile(open_input(self._planned), self._planned, self.path)
         stream = io.BufferedReader(raw, _BUFFER_BYTES)
@@ -139,6 +142,7 @@ class _CheckedFile(io.RawIOBase):
         self.name = name
         self._file = file
         self._planned = planned
+        self._storage = current_storage()
         self._is_checked = True  # False if data has been read since the version was last checked.
 
     def readable(self) -> bool:
@@ -154,7 +158,7 @@ class _CheckedFile(io.RawIOBase):
         return self._file.seek(offset, whence)
 
     def readinto(self, buffer: Any) -> int:
-        with _storage_errors(self._planned):
+        with self._storage.applied(), _storage_errors(self._planned):
             count: int = cast(Any, self._file).readinto(buffer)
         if count:
             self._is_checked = False
@@ -170,7 +174,7 @@ class _CheckedFile(io.RawIOBase):
     def _check_version(self) -> None:
         if not self._is_checked:
             self._is_checked = True
-            with _storage_errors(self._planned):
+            with self._storage.applied(), _storage_errors(self._planned):
                 check_unchanged_if_needed(self._planned)
 
 
