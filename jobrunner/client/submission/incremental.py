@@ -114,7 +114,7 @@ def _check_request(request: JobRequest) -> None:
         if not (isinstance(source.format, FileInputFormat) or source.format.open_source().has_history):
             format_name = type(unwrapped(source.format)).__name__
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
-        if isinstance(source.format, LakehouseFormat) and source.format.open_source().pinned_version is not None:
+        if source.format.open_source().pinned_version is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")

@@ -379,6 +379,7 @@ class DataSource:
         has_unsized_work: True if the input's size does not predict the work. Each worker slot then gets a task.
         pins_versions: False if a later run may read other records from the same split, which is then never reused.
         has_history: True if an incremental job can ask for the rows that were appended since a version.
+        pinned_version: The version of a table that the options name, if any.
         one_record_per_file: True if files are neither split nor opened, and empty files are records too.
         scan_work: The estimated work, if a dataset has measured the files.
         scan_listing: The files to read, if a dataset has chosen them.
@@ -388,6 +389,7 @@ class DataSource:
     has_unsized_work = False
     pins_versions = True
     has_history = False
+    pinned_version: int | None = None
     one_record_per_file = False
     scan_work: ScanWork | None = None
     scan_listing: Listing | None = None

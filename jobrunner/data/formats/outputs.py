@@ -270,6 +270,7 @@ class DataSink:
         keeps_bad_records: False if there is no place for the records that `on_error="keep"` keeps.
         allows_hadoop_codecs: True if the readers of this text understand the framing of Hadoop's codecs.
         has_line_per_record: True if `jobrunner verify` can count lines.
+        takes_lines: True if a dataset's records are written as lines of text instead of rows.
         shares_schema: False if an empty part need not be rewritten once the rows' schema is known.
         keeps_partition_columns: True if partition columns are also written to the files.
         derives_partitions: True if partition values are computed from fields, as by day(time).
@@ -286,6 +287,7 @@ class DataSink:
     keeps_bad_records = True
     allows_hadoop_codecs = False
     has_line_per_record = False
+    takes_lines = False
     shares_schema = True
     keeps_partition_columns = False
     derives_partitions = False
@@ -307,6 +309,10 @@ class DataSink:
         """Return the format of a table with another mode. Raises SpecError."""
         assert isinstance(self.format, msgspec.Struct)
         return type(self.format)(**msgspec.structs.asdict(self.format) | {"mode": mode})
+
+    def with_checked_columns(self, columns: tuple[str, ...] | None) -> OutputFormat:
+        """Return the format for a dataset whose `checks=` read these columns, or all columns if None."""
+        return self.format
 
     def known_columns(self) -> KnownColumns | None:
         """Return an object that converts rows to the column types of the output table, or None."""

@@ -15,14 +15,11 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lazy_imports import value_texts
-from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.textual.csv import Csv
-from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
@@ -93,8 +90,8 @@ class DeferredPlan:
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
 
         format = output_format(format)
-        if self._root is not output_of(self._root) and isinstance(format, LakehouseFormat):
-            format = with_hints(format, checked_columns=checked_columns(self._root))
+        if self._root is not output_of(self._root):
+            format = format.open_sink().with_checked_columns(checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(self._root), logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
@@ -151,7 +148,7 @@ class DeferredPlan:
             plan = resolve_for_destination(root, output, format, settings)
 
         sink: Sink = "rows"
-        if type(format) in (Text, Lines):
+        if format.open_sink().takes_lines:
             sink = "lines"
         self.compiled = compile_plan(
             replace(plan, keeps_sources=keeps_sources),

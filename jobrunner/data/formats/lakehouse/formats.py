@@ -24,7 +24,7 @@ from jobrunner.data.formats.lakehouse.table import (
 )
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.data.formats.options import check_choice, hints_of, normalize_column_names
+from jobrunner.data.formats.options import check_choice, hints_of, normalize_column_names, with_hints
 from jobrunner.data.formats.outputs import RowWriter
 from jobrunner.data.formats.registry import ENTRY_POINT_GROUP, class_named, load_format, require_extras
 from jobrunner.data.formats.tabular.tables import TableFormat
@@ -170,6 +170,9 @@ class TableSink(BaseTableSink):
         """Resolve the user's path, URL or identifier. Raises SpecError."""
         refuse_password(url, "table")
         return TableAddress(self.kind, canonical_url(url))
+
+    def with_checked_columns(self, columns: tuple[str, ...] | None) -> LakehouseFormat:
+        return with_hints(self.format, checked_columns=columns)
 
     def partition_fields(self) -> tuple[PartitionField, ...]:
         """Parse the option `partition_by`."""

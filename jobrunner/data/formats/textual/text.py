@@ -90,6 +90,11 @@ class TextSink(DataSink):
     has_line_per_record = True
     allows_hadoop_codecs = True
 
+    def __init__(self, format: OutputFormat) -> None:
+        super().__init__(format)
+        # A subclass may have its own writer.
+        self.takes_lines = type(format) in (Text, Lines)
+
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         if part.types == _WHOLE_LINE_TYPES:
             return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
