@@ -58,6 +58,7 @@ from jobrunner.dataset.plan import (
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import Reducer
+from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.support.errors import SpecError
@@ -258,6 +259,10 @@ class MapNode(Node, frozen=True, eq=False):
     @cached_property
     def uses(self) -> Sequence[InputUse]:
         return [row_by_row(Key(self.method, function=self.function))]
+
+    @property
+    def has_expensive_calls(self) -> bool:
+        return bool(self.resources.milli_gpus) or is_expensive(self.function, self.limits, self.policy)
 
     @property
     def row_count(self) -> RowCount:

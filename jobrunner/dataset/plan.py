@@ -27,7 +27,7 @@ from jobrunner.dataset.lineage import (
     Lineage,
     RowSchema,
 )
-from jobrunner.engine.functions.traits import is_async
+from jobrunner.engine.functions.traits import is_async, is_expensive
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.support.errors import SpecError
@@ -426,6 +426,11 @@ class Node(msgspec.Struct, frozen=True, eq=False, dict=True):
     def functions(self) -> tuple[object, ...]:
         """The user's functions that the node calls."""
         return tuple(function for use in self.uses for key in use.reads for function in key.functions)
+
+    @property
+    def has_expensive_calls(self) -> bool:
+        """Whether the node's calls are slow enough to be worth spreading over many tasks."""
+        return any(map(is_expensive, self.functions))
 
     @cached_property
     def expressions(self) -> tuple[Expression, ...]:

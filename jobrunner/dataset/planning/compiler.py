@@ -33,7 +33,6 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.shared_sources import with_shared_sources
 from jobrunner.dataset.records.columns import JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
-from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
@@ -358,12 +357,8 @@ def _limits_before_expensive_calls(all_nodes: Sequence[Node]) -> set[Node]:
     """Return the limits whose single task may also make the calls of an expensive function."""
     upstream = set[Node]()
     for node in reversed(all_nodes):
-        has_expensive_calls = any(map(is_expensive, node.functions))
-        if isinstance(node, nodes.MapNode):
-            has_gpus = bool(node.resources.milli_gpus)
-            has_expensive_calls = has_gpus or is_expensive(node.function, node.limits, node.policy)
         moves_records = is_limit(node) or any(use.shuffles and not use.is_join_side for use in node.uses)
-        if (has_expensive_calls or node in upstream) and not moves_records:
+        if (node.has_expensive_calls or node in upstream) and not moves_records:
             upstream.update(node.inputs)
     return {node for node in upstream if is_limit(node)}
 
