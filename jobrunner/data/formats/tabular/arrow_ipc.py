@@ -22,6 +22,7 @@ from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
 from jobrunner.data.formats.outputs import DataSink, ReadBatches, RecordWriter, RowWriter, refuse_input_options
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnarSource, ColumnFormat, has_variant
 from jobrunner.data.formats.tabular.tables import ColumnarSink, TableFormat, open_pairs
+from jobrunner.data.formats.values.spool import open_ipc_stream
 from jobrunner.data.storage.read_ahead import innermost_file
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
@@ -249,4 +250,4 @@ def _read_part(file: BinaryIO) -> Iterator[pa.RecordBatch]:
 
 
 def _read_stream(file: BinaryIO) -> Iterator[pa.RecordBatch]:
-    yield from pa.ipc.open_stream(file, options=pa.ipc.IpcReadOptions(use_threads=False))
+    yield from open_ipc_stream(file)

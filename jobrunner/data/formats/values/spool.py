@@ -32,8 +32,13 @@ def encode_table(table: pa.Table | pa.RecordBatch, compression: str | None = Non
     return sink.getvalue()
 
 
+def open_ipc_stream(source: bytes | pa.Buffer | IO[bytes]) -> pa.RecordBatchStreamReader:
+    """Open a stream without Arrow's threads, which abort the process if they release a Python object as it exits."""
+    return pa.ipc.open_stream(source, options=pa.ipc.IpcReadOptions(use_threads=False))
+
+
 def decode_table(data: bytes) -> pa.Table:
-    return pa.ipc.open_stream(data, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+    return open_ipc_stream(data).read_all()
 
 
 class TableSpool:

@@ -11,7 +11,7 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import batch_of
-from jobrunner.data.formats.values.spool import encode_table
+from jobrunner.data.formats.values.spool import encode_table, open_ipc_stream
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.engine.shuffle.files.frames import (
     LAYOUTS_MAX,
@@ -149,7 +149,7 @@ def _decode(frames: list[Frame], layout: _BatchLayout) -> pa.RecordBatch:
     if not layout.is_flat:
         (frame,) = frames
         stream = pa.py_buffer(b"".join([layout.message, frame.body()]))
-        return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
+        return open_ipc_stream(stream).read_next_batch()
     if not layout.types:
         return batch_of({}, sum(frame.header.rows for frame in frames))
     return pa.RecordBatch.from_arrays(decode_columns(frames, layout.types), schema=layout.schema)
