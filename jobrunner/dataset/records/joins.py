@@ -120,7 +120,8 @@ class Summary(msgspec.Struct):
         if not self.has_only_non_rows:
             certain_names += [name for name, is_certain in self.known.items() if is_certain]
         self.known = dict.fromkeys(assumed_names, False) | dict.fromkeys(certain_names, True)
-        self.has_non_rows |= None in assumed_names  # The name None stands for records that are not rows.
+        # The name None stands for records that are not rows.
+        self.has_non_rows |= None in assumed_names
         self.add_fields(name for name in self.known if name is not None)
 
 
@@ -296,8 +297,11 @@ class _Merger:
             return left, None
         if "right" in self._unknown_sides:
             self._warn_of_unknown_fields("right")
-        if self._has_assumed_right_fields:  # Assumed fields must neither fail the job nor replace a value.
-            return row | self._right_nulls | row  # The row's fields come first, and keep their values.
+
+        # Assumed fields must neither fail the job nor replace a value.
+        if self._has_assumed_right_fields:
+            # The row's fields come first, and keep their values.
+            return row | self._right_nulls | row
         return self.merged(row, self._right_nulls)
 
     def unmatched_right(self, right: object) -> object:
@@ -378,7 +382,8 @@ class JoinSide(Operator, frozen=True):
         sends_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = KeyTypes(summary.key_families.update).is_null
         seen_fields = summary.fields.keys()
-        recent_keys = set[object]()  # Recently sent keys are not sent again, which drops most copies of a hot key.
+        # Recently sent keys are not sent again, which drops most copies of a hot key.
+        recent_keys = set[object]()
         pairs: Iterator[tuple[object, Any]] = keyed_records(self.key, items)
         if sends_only_keys:
             pairs = ((key, None) for key, _ in pairs)
@@ -440,7 +445,9 @@ class Join(Operator, frozen=True):
             merger = _Merger(self.spec, left, right, copies_values=self.copies_values)
             add_known_fields(left.known, merger.added_known)
             results = self._join(merger, items)
-        task().noted_fields[0] = left.known.copy  # Later operators of this stage start from these field names.
+
+        # Later operators of this stage start from these field names.
+        task().noted_fields[0] = left.known.copy
         null_row = left.fields | right.fields
         # Restore all field names, so that the error for a misspelled name can list them.
         if not null_row.keys() >= set(self.used_fields or ()):
@@ -534,7 +541,8 @@ class _RecordSpool:
         self._file: IO[bytes] | None = None
 
     def add(self, item: Match) -> None:
-        if not self.in_memory:  # Most keys have one record, so keep the first without measuring it.
+        # Most keys have one record, so keep the first without measuring it.
+        if not self.in_memory:
             self.in_memory.append(item)
             return
         data = self._dump(item)
@@ -636,23 +644,30 @@ class BroadcastJoin(Operator, frozen=True):
         table = _JoinTable(self)
         reader = KeyReader(self.spec.left)
         items = reader.prepare(items)
+
         find = table.rows.get
-        has_seen_match = False  # The first match takes the slow path, which checks the type of its key.
+        # The first match takes the slow path, which checks the type of its key.
+        has_seen_match = False
         is_left_join = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
-        for run in reader.runs(items):  # Consecutive records. For some runs, `read` also times the key function.
+
+        for run in reader.runs(items):
             read = reader.read
             for record in run:
                 try:
                     key = read(record)
                 except Exception as error:
-                    key = reader.recover(record, error)  # The slow path, as for a missing field. It may replace `read`.
+                    # This is the slow path, as for a missing field. It may replace `read`.
+                    key = reader.recover(record, error)
                     read = reader.read
+
                 try:
                     matches = find(key)
-                except (TypeError, ValueError):  # The key is unhashable, so `table.join` converts or rejects it.
+                except (TypeError, ValueError):
+                    # The key is unhashable, so `table.join` converts or rejects it.
                     yield from table.join(key, record)
                     continue
+
                 if matches is not None and has_seen_match and type(record) is dict and has_no_clash(record):
                     for added in matches:
                         yield record | added

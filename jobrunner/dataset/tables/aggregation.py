@@ -98,9 +98,12 @@ class StateColumn(msgspec.Struct, frozen=True):
             return folding.top_k(column, Codes(groups.ids, len(groups.first_rows)), int(self.argument))
         if self.fold == "moments":
             return folding.moments(_as_floats(column), groups)
-        if self.fold == "distinct":  # The reduce task computes the count from the values.
+
+        # The reduce task computes the count from the values.
+        if self.fold == "distinct":
             return pa.nulls(len(groups.first_rows), self.type)
-        if self.fold == "quantile":  # NaN is the result for a group that has only NaNs.
+        # NaN is the result for a group that has only NaNs.
+        if self.fold == "quantile":
             column = folding.only_nans(_as_floats(column))
         return self.merge(column, groups)
 
@@ -149,7 +152,9 @@ def plan_reducer(
         reducers.Collect: "list",
         reducers.Distinct: "distinct",
     }
-    if pa.types.is_null(result.type):  # All values are null, so the first one is the result.
+
+    if pa.types.is_null(result.type):
+        # All values are null, so the first one is the result.
         reducer = reducers.First()
     match reducer:
         case reducers.Sum() | reducers.Mean():
@@ -162,6 +167,7 @@ def plan_reducer(
             state = StateColumn("quantile", source, result.type, float(reducer.q))
         case _:
             state = StateColumn(folds[type(reducer)], source, result.type)
+
     count = None
     if isinstance(reducer, reducers.Mean):
         count = StateColumn("count", source, pa.int64())
@@ -239,15 +245,18 @@ class _PartialsBuffer:
             self._rows_to_bypass -= len(rows)
             yield self._grouping.start(rows, are_distinct=True)
             return
+
         self._input_batches.append(rows)
         self._input_bytes += rows.nbytes + _GROUP_BYTES * len(rows)
         self._rows_until_fold -= len(rows)
         is_full = self._input_bytes > self._bytes_max
         if self._rows_until_fold > 0 and not is_full:
             return
+
         count = sum(map(len, self._input_batches))
         self._fold_input()
-        if is_full and len(self._partials[-1]) > 0.9 * count:  # Keys rarely repeat, so stop folding for a while.
+        if is_full and len(self._partials[-1]) > 0.9 * count:
+            # Keys rarely repeat, so stop folding for a while.
             self._rows_to_bypass = _ROWS_PER_GROUP * count
             yield from self._partials
             self._partials = []
@@ -255,7 +264,8 @@ class _PartialsBuffer:
         elif self._bytes > self._bytes_max:
             (folded,) = self.drain()
             self._add_partials(folded)
-            if self._bytes > self._bytes_max // 2:  # Folding again has freed too little memory.
+            if self._bytes > self._bytes_max // 2:
+                # Folding again has freed too little memory.
                 yield from self.drain()
 
     def _fold_input(self) -> None:
@@ -332,7 +342,8 @@ def _merge_partials(
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)
-    elif grouping.keys and level < LEVELS_MAX:  # Spill into buckets by key hash, and fold each one recursively.
+    elif grouping.keys and level < LEVELS_MAX:
+        # Spill into buckets by key hash, and fold each one recursively.
         buckets = bucket_count(source.bytes, bytes_max)
         for bucket in spill_buckets(partials, grouping.keys, buckets=buckets, level=level):
             yield from _merge_partials(bucket, grouping, bucket, level + 1)

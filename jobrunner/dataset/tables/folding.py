@@ -80,8 +80,10 @@ def total(column: pa.Array, groups: Groups, data_type: pa.DataType) -> pa.Array:
     has_values = None
     if valid is not None:
         has_values = np.bincount(groups.ids[valid], minlength=size) > 0
+
     if data_type == pa.float64():
         return array_of(np.bincount(groups.ids, float_values(column), size), data_type, has_values)
+
     words = _signed_words(column)
     width = data_type.bit_width // 64
     low = np.ascontiguousarray(words[:, 0])
@@ -93,6 +95,7 @@ def total(column: pa.Array, groups: Groups, data_type: pa.DataType) -> pa.Array:
         else:
             np.add.at(sums, groups.ids, low)
         return array_of(_resize_words(sums[:, np.newaxis], width), data_type, has_values)
+
     # Sums of the widest type get an extra word, to detect overflow.
     is_widest = data_type.bit_width == 256 and words.shape[1] == width
     sums = _multiword_sums(_resize_words(words, width + is_widest), groups)

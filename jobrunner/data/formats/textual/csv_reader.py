@@ -72,7 +72,8 @@ class _CsvReaderBase(LineReader):
         self._delimiter = options.open_source().delimiter_of(byte_range.file)
         # Whether an unquoted empty field is null, as for a dataset that infers types. A quoted empty field never is.
         self._empty_is_null = hints_of(options).typed_columns is not None and options.infer_types is not False
-        csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
+        # input.line_bytes_max limits the size of a row.
+        csv.field_size_limit(sys.maxsize)
 
     def position(self, record: int) -> RecordPosition:
         return super().position(self._state.header_rows + record)
@@ -102,6 +103,7 @@ class _CsvReaderBase(LineReader):
         self._is_last_block = False
         self._has_misquoted_row = False
         self._state = _ParserState(expects_header=start == 0 and self.options.open_source().has_header)
+
         pending: list[bytes] = []
         pending_bytes = 0
         reparse_bytes = 0
@@ -113,6 +115,7 @@ class _CsvReaderBase(LineReader):
             crosses_boundary = self._range_side(pending_end - len(data)) != self._range_side(pending_end)
             if pending_bytes < reparse_bytes and not crosses_boundary:
                 continue
+
             data = b"".join(pending)
             self._state.leftover_bytes = 0
             rows_end = len(data) if crosses_boundary else self._end_of_rows(data)
@@ -122,10 +125,13 @@ class _CsvReaderBase(LineReader):
             pending = []
             if pending_bytes:
                 pending.append(data[-pending_bytes:])
-            reparse_bytes = 2 * pending_bytes  # Doubling avoids reparsing a long row once per block.
+
+            # Doubling avoids reparsing a long row once per block.
+            reparse_bytes = 2 * pending_bytes
             self._offset -= self._state.leftover_bytes
             if pending_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
+
         if pending:
             self._is_last_block = True
             yield b"".join(pending)
@@ -262,15 +268,18 @@ class _CsvReaderBase(LineReader):
         if self._empty_is_null:
             rows = self._with_nulls(rows, text)
             blank = [None]
+
         width = len(self.names())
         state = self._state
         if state.expects_header and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
             state.header_rows = 1
-            if width == 1:  # With a single column, the blank lines before the header count as rows.
+            # With a single column, the blank lines before the header count as rows.
+            if width == 1:
                 state.header_rows += header
             state.expects_header = False
             del rows[: header + 1]
+
         if not all(rows):
             if width == 1:
                 rows = [row or blank for row in rows]
@@ -290,7 +299,8 @@ class _CsvReaderBase(LineReader):
             return [[field or None for field in row] for row in rows]
         field_character = f"[^{re.escape(self._delimiter)}\r\n]"
         empty_field = f"(?<!{field_character}){re.escape(quotes)}(?!{field_character})"
-        marked = re.sub(empty_field, r"\g<0>é", text)  # é cannot be a delimiter, quote or escape, which are ASCII.
+        # é cannot be a delimiter, quote or escape, which are ASCII.
+        marked = re.sub(empty_field, r"\g<0>é", text)
         copies = csv.reader(io.StringIO(marked, newline=""), **{**self._dialect(), "strict": False})
         return [[field if copy else None for field, copy in zip(row, next(copies), strict=True)] for row in rows]
 
@@ -310,6 +320,7 @@ class _CsvReaderBase(LineReader):
             return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
         except csv.Error:
             pass
+
         rows: list[list[str]] = []
         lines = _WatchedLines(io.StringIO(text, newline=""))
         reader = csv.reader(lines, **self._dialect())
@@ -329,10 +340,12 @@ class _CsvReaderBase(LineReader):
             if self._is_last_block:
                 reason = f"unterminated quoted field; {_MULTILINE_ADVICE}"
                 raise self._fatal_row_error(self._count_records(rows), reason) from error
+
             rest = b"".join(_LINE.findall(self._data)[lines_read:])
             self._state.leftover_bytes = len(rest)
             _, undecodable = self._text.decode_losslessly(rest)
-            if undecodable:  # These lines will be counted again with the next block.
+            # These lines will be counted again with the next block.
+            if undecodable:
                 self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
         return rows
 
@@ -388,7 +401,8 @@ class _CsvReaderBase(LineReader):
         return row_ends
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
-        if self._state.expects_header:  # If the header were skipped, the next row would replace it.
+        # If the header were skipped, the next row would replace it.
+        if self._state.expects_header:
             raise error.as_fatal() from error
         if isinstance(error.__cause__, csv.Error):
             self._has_misquoted_row = True
@@ -409,12 +423,14 @@ class _CsvReaderBase(LineReader):
         options = self.options
         names = self.names()
         typed_columns = hints_of(options).typed_columns
-        if typed_columns is None:  # No dataset has chosen the columns and their types.
+        if typed_columns is None:
+            # No dataset has chosen the columns and their types.
             path_columns = file_columns(self._range.file).keys() - set(names)
             selected = options.columns or names
             return {name: options.types.get(name, _STRING) for name in selected if name not in path_columns}
         type_names = dict(typed_columns)
-        if self.skip_record is not None:  # Convert unused typed columns too, so that their bad values skip the row.
+        # Convert unused typed columns too, so that their bad values skip the row.
+        if self.skip_record is not None:
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
             type_names = declared | type_names
         return {name: type_names[name] for name in names if name in type_names}
@@ -462,7 +478,8 @@ class _CsvReaderBase(LineReader):
             wider = "float64"
         advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
         reason = f"{error.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
-        if name in hints_of(self.options).table_columns:  # The column is written to an output table.
+        if name in hints_of(self.options).table_columns:
+            # The column is written to an output table.
             row = self._data[offset - self._offset :].splitlines()[0].decode(errors="replace")
             reason = f"{error.text!r:.100} does not fit {inferred}, in the row {row!r:.300}"
             advice += f"; {BAD_ROW_FIX}"
@@ -508,11 +525,13 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             if self._empty_is_null and not detects_nulls:
                 texts = {name: value_texts.blank_as_null(column) for name, column in texts.items()}
             elif detects_nulls and self.options.null_values:
-                spellings = arrow.text_column(self.options.null_values)  # Arrow matched only the unquoted null values.
+                # Arrow matched only the unquoted null values.
+                spellings = arrow.text_column(self.options.null_values)
                 nulls = pa.nulls(rows, pa.string())
                 texts = {name: pc.if_else(pc.is_in(column, spellings), nulls, column) for name, column in texts.items()}
         if not rows:
             return
+
         columns = {}
         for name, kind in self._column_types.items():
             if name in texts:
@@ -529,7 +548,10 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             return None
         if state.expects_header and data[:1] in (b"\n", b"\r"):
             return None
-        pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
+
+        # Keep Arrow from intercepting Ctrl-C while it reads CSV.
+        pa.enable_signal_handlers(False)
+
         null_values = list(options.null_values)
         if detects_nulls:
             null_values.append("")
@@ -554,10 +576,13 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             newlines_in_values=True,
             ignore_empty_lines=len(names) > 1,
         )
+
         try:
             table = pa_csv.read_csv(arrow.native_reader(data), read, parse, convert)
-        except pa.ArrowInvalid:  # A row has the wrong number of fields; `_parse_rows` handles that.
+        except pa.ArrowInvalid:
+            # A row has the wrong number of fields; `_parse_rows` handles that.
             return None
+
         state.header_rows = int(state.expects_header)
         state.expects_header = False
         return table
@@ -568,7 +593,8 @@ def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | N
     if "\r" in text:
         text = text.replace("\r\n", "\n").replace("\r", "\n")
     text = text.removesuffix("\n")
-    marked = text.replace("\n", f"{delimiter}\n{delimiter}")  # Each newline becomes a field of its own.
+    # Each newline becomes a field of its own.
+    marked = text.replace("\n", f"{delimiter}\n{delimiter}")
     newlines = (len(marked) - len(text)) // 2
     fields = marked.split(delimiter)
     step = width + 1

@@ -51,20 +51,24 @@ logger = logging.getLogger(__name__)
 def check_columns(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
     """Raise SpecError if the options name columns that no file has. Usually reads at most one header."""
     files = [file for file in files if file.bytes]
-    sample = sample_of(files[::-1])  # Newer files tend to sort last, and to have more columns.
+    # Newer files tend to sort last, and to have more columns.
+    sample = sample_of(files[::-1])
     named_columns = {*options.types, *options.columns}
     if not named_columns and not options.names:
         return
+
     known_columns: dict[str, object] = {}
     for file in sample:
         try:
             names = _names_of(options, context, file)
-        except (PermissionError, TaskError):  # The task that reads the file reports this.
+        except (PermissionError, TaskError):
+            # The task that reads the file reports this.
             return
         if names:
             known_columns |= dict.fromkeys([*names, *file_columns(file)])
         if known_columns.keys() >= named_columns:
             return
+
     if known_columns:
         problem = _describe_unknown(options, known_columns)
         if len(sample) == len(files):
@@ -97,6 +101,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     names = list(first_files or options.names)
     if not names:
         return None
+
     known_columns = dict.fromkeys(
         [*names, *(name for file in files for name in options.open_source().path_texts(file))]
     )
@@ -105,10 +110,12 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     known_columns |= dict.fromkeys(expected.optional)
     if not known_columns.keys() >= {*options.types, *options.columns}:
         raise SpecError(_describe_unknown(options, known_columns))
+
     if options.columns:
         names = [name for name in options.columns if name in names]
     if invalid := [name for name in names if not is_utf8_encodable(name)]:
         raise SpecError(f'the CSV column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
+
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     # `unparsed` columns stay text until they are written, so they need no inference.
     untyped_names = [name for name in names if name not in types and name not in expected.unparsed]
@@ -121,6 +128,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
             if has_all_rows and len(sampled) == len(files) and texts.null_count == len(texts):
                 inferred = pa.null()
             types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
+
         blank_names = [name for name in sample if types[name] == pa.string() and value_texts.is_blank(sample[name])]
         string_columns = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
         if string_columns:
@@ -168,7 +176,8 @@ class _SampleReader(CsvBatchReader):
     def first_batches(self, text_bytes: int) -> list[pa.RecordBatch]:
         """Return the rows in about the first `text_bytes` of the range, or those before an error."""
         batches = []
-        with suppress(BadInput):  # A task will handle the error later, according to the job's settings.
+        # A task will handle the error later, according to the job's settings.
+        with suppress(BadInput):
             for batch in self.batches():
                 batches.append(batch)
                 self.text_bytes += len(self._data)
@@ -224,13 +233,15 @@ def _sample_file(
     batches = head_reader.first_batches(window_bytes)
     if head_reader.has_multiline_rows:
         return batches, budget_bytes, False
+
     strict_context = replace(context, counters={}, skip_record=None)
     windows = max(2, budget_bytes // window_bytes)
     for window in range(1, windows):
         start = (file.bytes - window_bytes) * window // (windows - 1)
         stream.seek(0)
         reader = _SampleReader(stream, ByteRange(file, start, start + window_bytes, strict_context), options)
-        reader._names = head_reader._names  # Reading the header again could download the whole file.
+        # Reading the header again could download the whole file.
+        reader._names = head_reader._names
         rows = reader.first_batches(window_bytes)
         if not reader.has_multiline_rows:
             batches += rows

@@ -133,7 +133,8 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return with_hints(self, used_fields=tuple(schema.names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        if not self.open_source().has_schema:  # Without a schema, JsonReader adds the partition columns itself.
+        # Without a schema, JsonReader adds the partition columns itself.
+        if not self.open_source().has_schema:
             return {}
         return super().partition_columns(file)
 
@@ -244,7 +245,8 @@ class JsonReader(LineReader):
         self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
     def _split_block(self, data: bytes) -> Iterator[bytes]:
-        if self._hints.wants_long_lists:  # A dataset converts each list of records to one record batch.
+        # A dataset converts each list of records to one record batch.
+        if self._hints.wants_long_lists:
             return iter([data])
         return super()._split_block(data)
 
@@ -258,7 +260,8 @@ class JsonReader(LineReader):
         if start:
             return file, size, start, end
         head = self._text.head
-        if head.lstrip().startswith(b"["):  # Read past the first line, to see whether more lines follow.
+        # Read past the first line, to see whether more lines follow.
+        if head.lstrip().startswith(b"["):
             head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
             self._text = msgspec.structs.replace(self._text, head=head)
         if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
@@ -301,16 +304,19 @@ class JsonReader(LineReader):
 
     def _decode_used_fields(self, data: bytes) -> list[Any]:
         """Decode a block. Keep unused fields until every used field has been seen, so that errors can list them."""
-        used_fields = self._hints.used_fields  # The fields that the dataset's query reads, or None for all.
+        used_fields = self._hints.used_fields
         can_skip_fields = not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8"
         if used_fields is not None and can_skip_fields:
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 if not data.isascii():
-                    data.decode()  # msgspec does not check the text that it skips.
+                    # msgspec does not check the text that it skips.
+                    data.decode()
                 if self._decodes_structs and not self._defaults:
                     with suppress(msgspec.ValidationError):
                         return _decode_lines(data, _struct_decoder(used_fields))
-                    self._decodes_structs = False  # Structs require every field, and an object lacks one.
+
+                    # Structs require every field, and an object lacks one.
+                    self._decodes_structs = False
                 return _decode_lines(data, _decoder((*used_fields, *self.options.types), None))
         values = self._decode_values(data)
         for name in tuple(self._unseen_fields):
@@ -349,7 +355,9 @@ class JsonReader(LineReader):
             convert(first, first + 1)
         except arrow_types.ColumnTypeError as error:
             raise self._error(indices[first], str(error)) from None
-        return convert(0, len(indices))  # No single record is at fault, so this raises the first error again.
+
+        # No single record is at fault, so this raises the first error again.
+        return convert(0, len(indices))
 
     def _decode_values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
         """Decode a block, keeping only the fields in `columns`, if given. `parse_float=str` keeps decimals exact."""
@@ -412,7 +420,8 @@ class JsonReader(LineReader):
 def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> msgspec.json.Decoder[Any]:
     """Return a decoder. If all names in `columns` are ASCII, it skips the other fields."""
     kind: Any = Any
-    if columns is not None and "".join(columns).isascii():  # msgspec 0.23 drops the non-ASCII keys of a TypedDict.
+    # msgspec 0.23 drops the non-ASCII keys of a TypedDict.
+    if columns is not None and "".join(columns).isascii():
         kind = cast(Any, TypedDict)("Columns", dict.fromkeys(map(sys.intern, columns), Any), total=False)
     return msgspec.json.Decoder(kind, float_hook=parse_float)
 
@@ -429,7 +438,8 @@ def _struct_decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
     attributes = {f"field{index}": name for index, name in enumerate(names)}
     try:
         return msgspec.json.Decoder(msgspec.defstruct("Fields", attributes, bases=(JsonStruct,), rename=attributes))
-    except ValueError:  # A name has a character that JSON escapes.
+    except ValueError:
+        # A name has a character that JSON escapes.
         return _decoder(names, None)
 
 
@@ -483,7 +493,8 @@ class TypedJsonReader(JsonReader, BatchReader):
             self._fields = [field for field in schema if field.name in self._hints.used_fields]
 
     def _block_bytes(self) -> int:
-        return BLOCK_BYTES  # The Python objects of a larger block are slower to convert.
+        # The Python objects of a larger block are slower to convert.
+        return BLOCK_BYTES
 
     def _decode(self, data: bytes) -> list[Any]:
         (batch,) = self._batches(data)
@@ -529,7 +540,8 @@ class TypedJsonReader(JsonReader, BatchReader):
 
 class JsonWriter(TypeRecordingWriter):
     def __init__(self, file: BinaryIO) -> None:
-        super().__init__(file, value_types.PairTypes(blank=False))  # None is written as null, not as "".
+        # None is written as null, not as "".
+        super().__init__(file, value_types.PairTypes(blank=False))
 
     def _convert_pair(self, key: Any, value: Any) -> bytes:
         return _encode_line({"key": key, "value": value}, (key, value))
@@ -562,7 +574,8 @@ class JsonTextEncoder(RowTextEncoder):
         try:
             lines = list(map(_encode_line, rows, rows))
         except BadOutput:
-            for name, values in columns.items():  # Find the failing field, to name it in the error.
+            # Find the failing field, to name it in the error.
+            for name, values in columns.items():
                 for value in values:
                     _encode_line(value, {name: value})
             raise
