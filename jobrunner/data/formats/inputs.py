@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import io
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import copy
 from functools import lru_cache, partial
@@ -440,6 +440,40 @@ class DataSource:
         """Return the types that some fields are known to have even without a scan. Does no I/O."""
         return {}
 
+    def declared_types(self) -> dict[str, pa.DataType]:
+        """Return the column types that the options state."""
+        return {}
+
+    def has_rows(self, files: Sequence[InputFile], context: ReadContext) -> bool:
+        """Return False if the files have no row, and so cannot tell the types of their columns."""
+        return True
+
+    def absent_fields(
+        self, files: Sequence[InputFile], names: Set[str], context: ReadContext, *, blocks_per_file: int | None
+    ) -> list[str]:
+        """Return those of `names` that no record has, if the source `omits_nulls` and there are any records."""
+        return []
+
+    @property
+    def declares_schema(self) -> bool:
+        """True if the user has given a whole schema, so that its absent fields deserve no warning."""
+        return False
+
+    @property
+    def omits_nulls(self) -> bool:
+        """True if a record may leave out a field to say that it is None, as in JSON."""
+        return False
+
+    @property
+    def parses_text(self) -> bool:
+        """True if all values are stored as text, as in CSV, so that the output table can choose their types."""
+        return False
+
+    @property
+    def infers_types(self) -> bool:
+        """False if text, such as the names of directories, stays text unless its type is declared."""
+        return self.may_know_columns
+
     @property
     def may_know_columns(self) -> bool:
         """False if the input never has a schema, so that planning need not look at it."""
@@ -615,15 +649,6 @@ class FileSource(DataSource):
     def directory_columns(self, file: InputFile) -> Iterable[str]:
         """Return the columns that a file's rows get from its directories."""
         return self.format.partition_columns(file)
-
-    @property
-    def infers_types(self) -> bool:
-        """False if the names of directories stay text, unless their types are declared."""
-        return self.may_know_columns
-
-    def declared_types(self) -> dict[str, pa.DataType]:
-        """Return the column types that the options state."""
-        return {}
 
     def with_settled_types(self, types: Mapping[str, pa.DataType]) -> FileInputFormat:
         """Return a format that parses text as if these types, which it has inferred, were declared."""

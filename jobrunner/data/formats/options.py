@@ -9,7 +9,7 @@ from msgspec.structs import force_setattr, replace
 
 from jobrunner.support.errors import SpecError
 
-Format = TypeVar("Format", bound=msgspec.Struct)
+Format = TypeVar("Format")
 
 
 class PublicStructMeta(msgspec.StructMeta):
@@ -40,7 +40,9 @@ def hints_of(format: object) -> PlannerHints:
 
 
 def with_hints(format: Format, **hints: object) -> Format:
-    """Return a copy of a built-in format with some fields of its `PlannerHints` changed. Raises SpecError."""
+    """Return a copy of a format with some fields of its `PlannerHints` changed, if it has any. Raises SpecError."""
+    if not isinstance(format, msgspec.Struct) or not hasattr(format, "_hints"):
+        return format
     return replace(format, _hints=replace(hints_of(format), **hints))
 
 

@@ -19,7 +19,6 @@ from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.scans import UnreadableSourceError
-from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
@@ -282,11 +281,10 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
 
 def _without_header_only_files(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:
     """Skip the new CSV files if all have only a header, because a new table would then get only string columns."""
-    format = node.source.format
-    if type(format) is not Csv or node.incremental is None:
+    if node.incremental is None:
         return node
-    from jobrunner.dataset.scans.files import has_rows
 
-    if has_rows(format, node.incremental.files, settings.input):
+    source = input_format(node.source.format).open_source()
+    if source.has_rows(node.incremental.files, local_context(settings.input)):
         return node
     return replace(node, incremental=replace(node.incremental, files=()))

@@ -13,11 +13,10 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Set
 from contextlib import suppress
 from functools import cache, partial
-from itertools import chain, islice
-from typing import cast
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -25,19 +24,17 @@ from jobrunner.commit.committer import ExistingColumns, OutputRequest
 from jobrunner.commit.registry import committer_named
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
-    ByteRange,
+    DataSource,
     ExpectedColumns,
     FileInputFormat,
-    ReadContext,
+    InputFormat,
     ignore_record,
-    open_range,
     sample_of,
 )
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
-from jobrunner.data.formats.options import hints_of, with_hints
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import DataSink, OutputFormat
-from jobrunner.data.formats.textual.csv import Csv
-from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes
@@ -51,10 +48,9 @@ from jobrunner.dataset.planning.loads import deciding_columns, handles_null, mer
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import absent_column_error, local_context
 from jobrunner.protocol.run_options import parse_urls
-from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.plan_values import InputFile
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +80,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     if sink.row_policy():
         return _plan_parsing_in_writer(root, types_to_parse, types, settings) or resolve(root, settings)
     plan = resolve(root, settings)
-    if sink.parses_text or not any(map(_infers_csv_types, reads_of(output_of(root)))):
+    if sink.parses_text or not any(map(_infers_from_text, reads_of(output_of(root)))):
         return plan
     # Parsing in the writer can report the offending row, but is slower. Use it only if an inferred type does not fit.
     incompatible = _incompatible_columns(plan, types_to_parse)
@@ -117,14 +113,15 @@ def _with_expected_columns(
     table_names = _with_earlier_names(root, set(types))
 
     @cache
-    def deciding(*, is_json: bool) -> dict[Node, set[str]]:
-        return deciding_columns(output, rule, is_guard=partial(handles_null, is_json=is_json))
+    def deciding(*, omits_nulls: bool) -> dict[Node, set[str]]:
+        return deciding_columns(output, rule, is_guard=partial(handles_null, omits_nulls=omits_nulls))
 
     # These may be absent if earlier loads had them, so that `fill_null` is enough to accept that.
     selecting_names = deciding_columns(output, rule, is_guard=lambda call: False)
 
     def with_expected(node: nodes.ReadNode) -> nodes.ReadNode:
-        format = node.source.format
+        source = _source_of(node)
+        format = source.format
         expected = replace(
             node.expected or ExpectedColumns(),
             types=targets[node],
@@ -135,17 +132,17 @@ def _with_expected_columns(
         if node.incremental:
             referenced = referenced_names[node].union(format.columns if isinstance(format, ColumnOptions) else ())
             known = table_names | selecting_names[node].intersection(expected.recorded)
-            own = referenced.union(format.open_source().declared_types() if isinstance(format, FileInputFormat) else ())
+            own = referenced.union(source.declared_types())
             expected = replace(
                 expected,
                 optional=frozenset(known & referenced),
-                deciding=frozenset(deciding(is_json=type(format) is JsonLines)[node] & own),
+                deciding=frozenset(deciding(omits_nulls=source.omits_nulls)[node] & own),
             )
 
-        if type(format) is JsonLines:
-            _check_absent_fields(node, format, expected, checked_settings(settings))
-            format = _json_with_expected(node, format, expected)
-        elif type(format) is Csv and not sink.parses_text:
+        if source.omits_nulls:
+            _check_absent_fields(node, source, expected, checked_settings(settings))
+            format = _with_path_types(node, source, expected)
+        elif source.parses_text and not sink.parses_text:
             format = with_hints(
                 format, recorded_columns=tuple(sorted(expected.recorded.keys() - expected.types.keys()))
             )
@@ -176,15 +173,19 @@ def non_inferred_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     fixed_names = set(plan.unparsed)  # The columns that stay text until the writer parses them.
     has_inferred_type = False
     for node in reads_of(output_of(plan.root)):
-        if _infers_csv_types(node) and plan.is_typed(node):
-            fixed_names.update(cast(Csv, node.source.format).types)
+        if _infers_from_text(node) and plan.is_typed(node):
+            fixed_names.update(_source_of(node).declared_types())
             has_inferred_type |= not fixed_names.issuperset(plan.row_schemas[node].types)
     return tuple(sorted(fixed_names)) if has_inferred_type else None
 
 
-def _infers_csv_types(node: nodes.ReadNode) -> bool:
-    format = node.source.format
-    return type(format) is Csv and format.infer_types is not False
+def _infers_from_text(node: nodes.ReadNode) -> bool:
+    source = _source_of(node)
+    return source.parses_text and source.infers_types
+
+
+def _source_of(node: nodes.ReadNode) -> DataSource:
+    return input_format(node.source.format).open_source()
 
 
 def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
@@ -224,7 +225,7 @@ def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Types, setti
 
 def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) -> ResolvedPlan | None:
     """Resolve a plan whose CSV sources leave these columns as text. Return None if its result has no schema."""
-    unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
+    unparsed_by_source = {node: set[str]() for node in reads_of(root) if _source_of(node).parses_text}
     carried = _carried_types(root, types)
     distincts = [node for node in topological(root) if any(use.role is InputRole.DEDUPLICATED for use in node.uses)]
     unparsed = {}
@@ -238,7 +239,7 @@ def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) 
             continue
 
         for node, text_columns in unparsed_by_source.items():
-            if undeclared := aliases[node].difference(cast(Csv, node.source.format).types):
+            if undeclared := aliases[node].difference(_source_of(node).declared_types()):
                 text_columns.update(undeclared)
                 unparsed[name] = data_type
 
@@ -258,22 +259,23 @@ def _existing_columns(url: str, sink: DataSink) -> ExistingColumns:
     return committer_named(sink.committer).existing_columns(OutputRequest(url, "error", format=sink.format))
 
 
-def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
-    """Return a format that applies `expected` itself, because schemaless JSON has no `Scan`. Raises SpecError."""
-    if format.open_source().has_schema:
-        return format
+def _with_path_types(node: nodes.ReadNode, source: DataSource, expected: ExpectedColumns) -> InputFormat:
+    """Return a format that applies `expected` itself, if it has no schema and so no `Scan`. Raises SpecError."""
+    if source.may_know_columns:
+        return source.format
+
     new_files = node.incremental.files if node.incremental else ()
-    for name in expected.sequences.difference(format.types):
+    for name in expected.sequences.difference(source.declared_types()):
         files = new_files or local_files(node.source, node.incremental)
         path_values = arrow.text_column([file_columns(file).get(name) for file in files if not file.partition_types])
         # This raises an error if the values sort wrongly as text.
         expected.choose_type(name, path_values, pa.string(), is_lenient=True)
     path_types = {name: value_texts.type_name(data_type) for name, data_type in expected.types.items()}
-    return with_hints(format, path_types=path_types)
+    return with_hints(source.format, path_types=path_types)
 
 
 def _check_absent_fields(
-    node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns, settings: Settings
+    node: nodes.ReadNode, source: DataSource, expected: ExpectedColumns, settings: Settings
 ) -> None:
     """Raise SpecError if no new record has a deciding field, and warn of other fields that the first ones lack."""
     if not node.incremental or not (files := node.incremental.files):
@@ -281,35 +283,15 @@ def _check_absent_fields(
 
     context = replace(local_context(settings.input), skip_record=ignore_record)
     url = shown_url(parse_urls("input", node.source.urls)[0])
-    for name in _absent_fields(format, files, set(expected.deciding), context, blocks_per_file=None):
+    for name in source.absent_fields(files, expected.deciding, context, blocks_per_file=None):
         raise absent_column_error(url, name)
 
-    names = {*expected.optional, *format.types} if format.schema is None else set()
+    names = set() if source.declares_schema else {*expected.optional, *source.declared_types()}
     blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
-    for name in _absent_fields(
-        format, sample_of(files), names - expected.deciding, context, blocks_per_file=blocks_per_file
+    for name in source.absent_fields(
+        sample_of(files), names - expected.deciding, context, blocks_per_file=blocks_per_file
     ):
         logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
-
-
-def _absent_fields(
-    format: JsonLines, files: Sequence[InputFile], names: set[str], context: ReadContext, *, blocks_per_file: int | None
-) -> list[str]:
-    """Return the fields that the records lack, if there are any records. Stop reading once all have been seen."""
-    absent = names.intersection(format.columns or names) - {hints_of(format).path_column}
-    plain_format = JsonLines(encoding=format.encoding)
-    readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in files)
-    blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)
-
-    has_records = False
-    try:
-        while absent and (records := next(blocks, None)) is not None:
-            has_records |= bool(records)
-            absent.difference_update(*(record for record in records if type(record) is dict))
-    except TaskError:
-        # The job reports the error when it reads the file.
-        return []
-    return sorted(absent) if has_records else []
 
 
 def _with_earlier_names(root: Node, names: set[str]) -> set[str]:

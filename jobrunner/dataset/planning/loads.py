@@ -158,8 +158,8 @@ def merged_columns(rule: MergeRule | None) -> set[str]:
     return {name for _, name in rule.compared_columns()} if rule else set()
 
 
-def handles_null(call: Call, *, is_json: bool) -> bool:
+def handles_null(call: Call, *, omits_nulls: bool) -> bool:
     """Return whether a call says what an absent column means. JSON often omits a field to say that it is None."""
     from jobrunner.dataset.expressions.functions import FUNCTIONS  # Lazy, because it imports pyarrow.
 
-    return FUNCTIONS[call.name].replaces_null or (is_json and FUNCTIONS[call.name].tests_null)
+    return FUNCTIONS[call.name].replaces_null or (omits_nulls and FUNCTIONS[call.name].tests_null)

@@ -18,11 +18,9 @@ from jobrunner.data.columns.types import NoCommonType, plain_schema, value_type,
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
     BLANK_COLUMNS,
-    ByteRange,
     FileInputFormat,
     ReadContext,
     ScanWork,
-    open_range,
     opening_bytes,
     planning_of,
     with_planning,
@@ -36,7 +34,6 @@ from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
 from jobrunner.data.formats.tabular.widening import unified_schema
-from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.listing import Listing
@@ -48,12 +45,10 @@ from jobrunner.dataset.scans.interface import (
     PrunedSource,
     Scan,
     absent_column_error,
-    local_context,
     warn_of_absent,
 )
 from jobrunner.dataset.scans.pruning import may_match
-from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, SpecError
-from jobrunner.support.settings.structs import InputSection
+from jobrunner.support.errors import BadInput, CorruptData, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
 _FOOTERS_MAX = 256  # The number of files whose row groups are pruned in one pass.
@@ -86,18 +81,6 @@ def open_files(
         }
         format = format.open_source().with_settled_types(pinned)
     return _FileScan(urls, format, listing, context, stored)
-
-
-def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
-    """Return whether any file has a row after its header, even a malformed row."""
-    as_text = replace(format, infer_types=False, types={})
-    strict_context = replace(local_context(section), skip_record=None)
-    readers = (open_range(as_text, ByteRange(file, 0, abs(file.bytes), strict_context)) for file in files if file.bytes)
-    try:
-        return any(any(reader) for reader in readers)
-    except JobrunnerError:
-        # The job reports the error when it reads the file.
-        return True
 
 
 def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, ReadContext
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
@@ -20,7 +20,7 @@ from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.textual.csv_sample import sample_quotes_newlines
 from jobrunner.data.formats.textual.lines import LineFormat, LineSource
 from jobrunner.data.formats.textual.sizes import text_table_size
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
 _TSV = re.compile(r"\.tsv(\.(gz|bgz|bz2|xz|zst|lz4|snappy|deflate|zip))?$", re.IGNORECASE)
@@ -106,6 +106,24 @@ class CsvSource(ColumnOptionSource, LineSource):
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         line_ends = partial(self.count_line_ends, before=b"")
         return text_table_size(files, schema, encoding=self.format.encoding or context.encoding, rows_max=line_ends)
+
+    def has_rows(self, files: Sequence[InputFile], context: ReadContext) -> bool:
+        if not self.parses_text:
+            return True
+
+        as_text = replace(self.format, infer_types=False, types={})
+        strict = replace(context, skip_record=None)
+        readers = (open_range(as_text, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
+        try:
+            return any(any(reader) for reader in readers)
+        except JobrunnerError:
+            # A malformed row counts. The job reports the error when it reads the file.
+            return True
+
+    @property
+    def parses_text(self) -> bool:
+        # A subclass may have its own reader.
+        return is_built_in(self.format)
 
     @property
     def infers_types(self) -> bool:

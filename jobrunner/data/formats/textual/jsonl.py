@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from itertools import repeat
+from itertools import chain, islice, repeat
 from typing import Any, BinaryIO, TypedDict, TypeVar, cast
 
 import msgspec
@@ -25,6 +25,7 @@ from jobrunner.data.formats.inputs import (
     InputFormat,
     ReadContext,
     RecordReader,
+    open_range,
     path_value,
     rows_of,
     unsplittable_error,
@@ -70,7 +71,7 @@ from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.storage.filesystem import read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
 from jobrunner.support.spec.plan_values import InputFile
@@ -190,6 +191,32 @@ class JsonSource(ColumnOptionSource, LineSource):
     def declared_types(self) -> dict[str, pa.DataType]:
         schema = self.format.table_schema((), ReadContext()) or ()
         return super().declared_types() | {field.name: field.type for field in schema}
+
+    @property
+    def declares_schema(self) -> bool:
+        return self.format.schema is not None
+
+    @property
+    def omits_nulls(self) -> bool:
+        return type(self.format) is JsonLines
+
+    def absent_fields(
+        self, files: Sequence[InputFile], names: Set[str], context: ReadContext, *, blocks_per_file: int | None
+    ) -> list[str]:
+        absent = set(names).intersection(self.format.columns or names) - {hints_of(self.format).path_column}
+        plain_format = JsonLines(encoding=self.format.encoding)
+        readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in files)
+        blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)
+
+        has_records = False
+        try:
+            while absent and (records := next(blocks, None)) is not None:
+                has_records |= bool(records)
+                absent.difference_update(*(record for record in records if type(record) is dict))
+        except TaskError:
+            # The job reports the error when it reads the file.
+            return []
+        return sorted(absent) if has_records else []
 
     def directory_columns(self, file: InputFile) -> Iterable[str]:
         # Without a schema the format reports no partition columns, since its reader adds them.
