@@ -166,7 +166,10 @@ class CutChooser(msgspec.Struct, frozen=True):
 
     def _cut_around_quoted_newlines(self, goal: TaskGoal) -> None:
         """Avoid cuts at arbitrary lines if rows are seen to span lines. Each task then scans from the start."""
-        if not isinstance(self.format, LineFormat) or not self.format.open_source().may_quote_newlines:
+        if not isinstance(self.format, LineFormat):
+            return
+        source = self.format.open_source()
+        if not source.allows_splits or not source.may_quote_newlines:
             return
 
         entries = [entry for entry in self.entries if entry.is_splittable and entry.file.cut is None]
