@@ -14,7 +14,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobError
-from jobrunner.protocol.status import ExternalLockState
+from jobrunner.protocol.status import ExternalLockState, commit_lacks_lock
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, job_id_from_number
@@ -199,7 +199,7 @@ def test_kill_during_blocked_publication_determines_its_outcome(
     say(guarded, ExternalLockState.WAITING, "host-7")
     guarded.propose(Kill(JOB, "enough"))
     assert phase(guarded) == JobPhase.RETRACTING
-    assert job_status(guarded.state, guarded.state.jobs[JOB])._commit_lacks_lock
+    assert commit_lacks_lock(job_status(guarded.state, guarded.state.jobs[JOB]))
     guarded.tick()
     guarded.tick()
     (retractor,) = guarded.running("retract")
