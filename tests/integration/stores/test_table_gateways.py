@@ -274,8 +274,8 @@ def test_submitter_gives_up_on_a_catalog_that_is_down(rest: Gateway, monkeypatch
 @pytest.mark.parametrize("gateway", ["delta", "rest"], indirect=True)
 @pytest.mark.ci_cases("rest")
 def test_throttling_outlasts_the_tries_of_the_libraries(gateway: Gateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    options_of = delta_log._storage_options
-    monkeypatch.setattr(delta_log, "_storage_options", lambda url: options_of(url) | {"max_retries": "0"})
+    options_of = delta_log.object_store_options
+    monkeypatch.setattr(delta_log, "object_store_options", lambda url: options_of(url) | {"max_retries": "0"})
     monkeypatch.setattr(retries, "_BACKOFF", Backoff(first_s=0.001, max_s=0.001))
     lake = gateway.lake
     lake.write(OLD)
