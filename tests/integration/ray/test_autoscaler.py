@@ -10,6 +10,7 @@ import pytest
 from tests.integration.ray.autoscaled import AutoscaledRay
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_two_jobs_scale_from_zero_beside_another_tenant_and_survive_two_lost_nodes(tmp_path: Path) -> None:
     pytest.importorskip("ray")

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-EXTENDED = [
+STORIES = [
+    "failed_job_resumes_in_the_same_program",
     "tenants_get_their_turn",
     "retry_gets_another_gpu",
     "retry_gets_another_node_with_its_label",
@@ -21,10 +22,8 @@ EXTENDED = [
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "story",
-    ["failed_job_resumes_in_the_same_program", *(pytest.param(name, marks=pytest.mark.extended) for name in EXTENDED)],
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("story", STORIES)
 def test_story(story: str, tmp_path: Path) -> None:
     pytest.importorskip("ray")
     command = [sys.executable, "-u", str(Path(__file__).with_name("stories.py")), story]
