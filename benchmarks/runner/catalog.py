@@ -19,6 +19,7 @@ MODULES = {
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
     "windows": "benchmarks.tables.windows",
+    "shapes": "benchmarks.tables.shapes",
     "merge": "benchmarks.tables.merge",
     "aging": "benchmarks.tables.aging",
     "postgres": "benchmarks.tables.postgres",
