@@ -345,7 +345,7 @@ def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
 
 
 def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
-    """Return a new output below `output.temporary_url` if the workers may be on other machines, or else ""."""
+    """Return a new output below `output.temporary_url` if workers may be on other machines, else no URL."""
     from jobrunner.client.launch.run import open_cluster
 
     if options.get("cluster") is not None:
