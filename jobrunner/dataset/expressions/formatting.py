@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, number_column, text_column, text_scalar
+from jobrunner.data.columns.texts import concatenated_texts
 from jobrunner.data.columns.types import Family, family
 from jobrunner.data.columns.utc_offsets import DAY_S
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where
@@ -41,12 +42,12 @@ def strftime(array: pa.Array, *, format: str) -> pa.Array:
     expanded = "".join(_SHORTHANDS.get(token, token) for token in _TOKEN.findall(format))
     pieces = [_formatted_token(token, array, seconds) for token in _TOKEN.findall(expanded)]
     empty_or_null = text_column([""]).take(array_of(np.zeros(len(array), np.int32), pa.int32(), local.valid))
-    return pc.binary_join_element_wise(empty_or_null, *pieces, text_scalar(""))
+    return concatenated_texts(empty_or_null, *pieces)
 
 
-def _formatted_token(token: str, array: pa.Array, seconds: Numbers) -> pa.Array | pa.Scalar:
+def _formatted_token(token: str, array: pa.Array, seconds: Numbers) -> pa.Array | str:
     if token == "%%" or not token.startswith("%"):
-        return text_scalar(token.removeprefix("%"))
+        return token.removeprefix("%")
 
     if _DATE_DIRECTIVE.fullmatch(token):
         if family(array.type) is Family.TIME:
@@ -97,4 +98,4 @@ def _formatted_offset(array: pa.Array, local_seconds: Numbers, *, separator: str
 
     # Historical offsets are rounded to the nearest minute.
     magnitudes = _formatted_seconds(np.abs(offsets) + 30, f"%H{separator}%M")
-    return pc.binary_join_element_wise(signs, magnitudes, text_scalar(""))
+    return concatenated_texts(signs, magnitudes)
