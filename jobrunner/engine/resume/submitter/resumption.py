@@ -294,11 +294,11 @@ class Resumption:
             plan = replace(plan, seeds=history.latest.seeds)
 
         # The output of a `@whole_split` function depends on where the splits end.
-        if not code.sees_whole_splits:
+        if not any(workload.needs_whole_files for workload in workloads_of(code.job)):
             plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
         plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
         _refuse_second_append(plan, matches, history)
-        for line in _describe(plan, matches, history, code.operations):
+        for line in _describe(plan, matches, history, code.job.operations):
             logger.warning("resume: %s", line)
         return plan
 
@@ -323,12 +323,12 @@ class JobCodeFingerprints:
     """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
 
     def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
-        self.operations = job.operations  # For messages: the dataset operations that each stage runs.
-        self.sees_whole_splits = any(workload.needs_whole_files for workload in workloads_of(job))
+        self.job = job
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         formats: dict[int | str, object] = snapshot.roots.formats
         functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
         named_formats = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
+
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
         self._invariants: dict[tuple[str, int], CodeFingerprint] = {}  # What `ignore_code_changes` still compares.
         for stage in job.stages:
@@ -347,9 +347,11 @@ class JobCodeFingerprints:
                 invariant = {role: roles[role] for role in invariant_roles if roles[role] is not None}
                 if invariant:
                     self._invariants[stage.name, source] = self.fingerprinter.of(invariant, functions)
+
         output_formats = {f"format of output {name}": formats.get(name) for name in job.outputs}
         self._side_stage = self.fingerprinter.of(named_formats | output_formats, functions)
         self._classes = self.fingerprinter.class_names()
+
         self._dependencies: dict[str, str] = {}
         if job.depends_on:
             from jobrunner.engine.resume.submitter.dependencies import dependency_versions
@@ -514,11 +516,13 @@ def with_reusable(
         tasks = matches[stage.name].reusable
         if tasks:
             reusable[stage.name] = [locate(tasks.get(partition)) for partition in range(stage.tasks)]
+
     environment_ids = {task.record.environment for outcome in matches.values() for task in outcome.reusable.values()}
     environments = {id: history.environments[id] for id in environment_ids}
     # For each stage, the path and version of every file that user code opened in the stages upstream of it.
     opened = {name: sorted(outcome.opened) for name, outcome in matches.items() if outcome.reusable and outcome.opened}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
+
     earlier_code = list[EarlierCode]()
     for name, outcome in matches.items():
         earlier_code += [EarlierCode(name, job, tuple(partitions)) for job, partitions in outcome.earlier_code.items()]
