@@ -356,6 +356,8 @@ class _StagePlanner:
     def _stage_plan(self, stage: Stage) -> StagePlan:
         edges = [Edge(StageName(parent), stage.edge_kind) for parent in stage.parents]
         edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
+        is_regrouped = stage.name in self._regrouped
+
         return StagePlan(
             name=StageName(stage.name),
             kind=TaskKind.REDUCE if stage.is_reduce else TaskKind.MAP,
@@ -366,7 +368,8 @@ class _StagePlanner:
             resources=stage_request(stage.resources, self._resources),
             shuffle=self._shuffle_of(stage),
             side_partitions=self._side_partitions(stage),
-            regroup_bytes=self._settings.output.regroup_bytes if stage.name in self._regrouped else 0,
+            regroup_bytes=self._settings.output.regroup_bytes if is_regrouped else 0,
+            regroup_writers=self._tasks[stage.name] if is_regrouped else 0,
             batch_partitions=self._consumer_tasks(stage) if stage.stores_batches else 0,  # Arrow batches, not pairs.
         )
 

@@ -165,6 +165,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     side_partitions: int = 0
     # `output.regroup_bytes` if the stage stores its rows by partition directory for a side stage to write, or else 0.
     regroup_bytes: int = 0
+    regroup_writers: int = 0  # The number of tasks in that side stage.
     batch_partitions: int = 0  # If nonzero, block files hold record batches instead of pairs, in this many partitions.
 
     @property

@@ -435,7 +435,7 @@ class _RegroupedOutputs(FinalOutputs):
         stage = self._stage
         numbers = count()
         regrouped = {
-            name: buffer.regrouped(attempt.partition, stage.tasks, stage.regroup_bytes)
+            name: buffer.regrouped(attempt.partition, stage.regroup_writers, stage.regroup_bytes)
             for name, buffer in self._buffers.items()
         }
 
@@ -447,7 +447,7 @@ class _RegroupedOutputs(FinalOutputs):
                         yield _side_row(name, serialized, next(numbers))
 
         path = Path(self._run.block_file)
-        partitions = (next_partition() for _ in range(stage.tasks))
+        partitions = (next_partition() for _ in range(stage.regroup_writers))
         summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
         return block_report(self._start, summary, input_digest, tally, has_weights=False)
 

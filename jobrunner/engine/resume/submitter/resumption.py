@@ -448,9 +448,6 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
-    # Each task divides its rows among as many writers as the stage has tasks.
-    if stage.regroup_bytes:
-        parts["the number of writers"] = digest(stage.tasks)
 
     if stage.reads_splits:
         input_plan = plan.sources[source]
@@ -484,9 +481,7 @@ def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: boo
     if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
         # Such a stage pairs the tasks of its parents by number.
         return plan
-    if any(stage.reads_splits and stage.regroup_bytes for stage in plan.stages):
-        # Such a stage must have as many tasks as the side stage that writes its rows.
-        return plan
+
     earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
     files = list(plan.inputs)
     for number, file in earlier.items():
