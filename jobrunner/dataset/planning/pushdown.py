@@ -6,7 +6,7 @@ of a possible failure still reaches the source as a hint (see `hints.py`).
 """
 
 import operator
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial, reduce
 
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Expression, columns_in, conjuncts
 from jobrunner.dataset.lineage import Derivation
-from jobrunner.dataset.plan import CallSite, Node, PlanEdge, topological
+from jobrunner.dataset.plan import CallSite, Node, PlanEdge, topological, use_counts
 from jobrunner.dataset.planning.hints import (
     MOVING_CONDITIONS_MAX,
     implied_conditions,
@@ -35,7 +35,7 @@ class _Condition(msgspec.Struct, frozen=True, eq=False):
 def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Filter rows as early as possible, and give the sources their `hints`."""
     all_nodes = topological(plan.root)
-    uses = Counter(source for node in all_nodes for source in node.inputs)
+    uses = use_counts(plan.root)
     incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
     remaining: dict[Node, list[_Condition]] = {}  # The conditions that cannot move to each node's inputs.
     on_shared_inputs: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
