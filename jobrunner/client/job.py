@@ -17,6 +17,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import is_async, is_batch, is_fused, is_stage_function
+from jobrunner.engine.functions.user_function import check_constructor
 from jobrunner.engine.graph.builder import GraphBuilder, is_built_in_reducer, label_of
 from jobrunner.engine.graph.limits import check_call_limits, check_timeout, read_resource_request, read_retry_delay
 from jobrunner.engine.graph.stages import (
@@ -91,6 +92,8 @@ class Step:
         for key in ("reduce", "combine", "partition"):
             if is_async(getattr(self, key)):
                 raise SpecError(f"{key}= cannot be an async function; only map= can, so add a Step that maps the pairs")
+        for role in ROLES:
+            check_constructor(getattr(self, role), role)
 
         self._check_builtin_reducers()
         if self.reduce is None:
@@ -148,6 +151,7 @@ class Input:
             raise _argument_error("incremental", self.incremental, "True or False")
         if self.on_changed not in get_args(OnChanged):
             raise _argument_error("on_changed", self.on_changed, "'fail' or 'skip'")
+        check_constructor(self.map, "map")
         if self.on_changed != "fail" and not self.incremental:
             raise SpecError("on_changed= needs incremental=True")
 

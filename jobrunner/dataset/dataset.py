@@ -4,7 +4,6 @@ import inspect
 import logging
 import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
@@ -54,7 +53,7 @@ from jobrunner.dataset.windows import WindowColumns
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer, WindowReducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
-from jobrunner.engine.functions.user_function import short_name
+from jobrunner.engine.functions.user_function import check_constructor, short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.protocol.run_options import (
@@ -1592,14 +1591,6 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
     raise SpecError(f"join: {option}= must be a list of field names, not {names!r:.200}")
 
 
-def _check_constructor(method: str, cls: type) -> None:
-    try:
-        with suppress(ValueError):  # Some native classes have no signature.
-            inspect.signature(cls, follow_wrapped=False).bind()
-    except TypeError:
-        raise SpecError(f"{method}: {cls.__name__}() needs arguments; pass an object, {cls.__name__}(...)") from None
-
-
 def _check_function(method: str, fn: object) -> None:
     _refuse_uncalled(method, fn)
 
@@ -1613,15 +1604,13 @@ def _check_function(method: str, fn: object) -> None:
         raise SpecError(f"{method}() takes {allowed}, not {fn!r:.200}")
     if is_stage_function(fn) or (is_batch(fn) and method != "map_batches"):
         raise SpecError(f"{method}() cannot take a @batch or @whole_split function; use map_batches()")
+    check_constructor(fn, method)
 
     call: object
     if inspect.isroutine(fn):
         call = fn
     elif isinstance(fn, type):
         call = fn.__call__
-        # Each task creates an instance. A class such as `int` is itself the function.
-        if inspect.isfunction(call):
-            _check_constructor(method, fn)
     else:
         call = type(fn).__call__
 

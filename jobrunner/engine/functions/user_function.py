@@ -16,6 +16,7 @@ import inspect
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
 from types import CodeType, GeneratorType
@@ -29,7 +30,7 @@ from jobrunner.engine.functions.reducers import BuiltinReducer, Count
 from jobrunner.engine.functions.slot_state import slot_state  # What a job keeps in this process between tasks.
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
-from jobrunner.support.errors import TaskError
+from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
 from jobrunner.support.system.imports import pa
 
@@ -352,9 +353,28 @@ def short_name(function: object) -> str:
     return qualified_name.rpartition(".")[2].strip("<>")
 
 
+def has_callable_instances(cls: type) -> bool:
+    """Return whether tasks call an instance of a class. Any other class, such as `int`, is itself the function."""
+    return any("__call__" in vars(base) for base in cls.__mro__)
+
+
+def check_constructor(function: object, role: str) -> None:
+    """Raise SpecError for a class that tasks would instantiate, if its constructor needs arguments."""
+    if not (isinstance(function, type) and has_callable_instances(function)):
+        return
+
+    try:
+        # Some native classes have no signature.
+        with suppress(ValueError):
+            inspect.signature(function, follow_wrapped=False).bind()
+    except TypeError:
+        name = function.__name__
+        raise SpecError(f"{role}: {name}() needs arguments; pass an object, {name}(...)") from None
+
+
 def prepare_callable(function: object, role: str) -> UserFunction:
-    """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
-    if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
+    """Like `prepare_function`, but also accept a class that is itself the function."""
+    if isinstance(function, type) and not has_callable_instances(function):
         return UserFunction(function_name(function), function, label=function_label(function, role))
     return prepare_function(function, role)
 

@@ -82,6 +82,17 @@ def test_unknown_or_missing_option_is_refused() -> None:
         client.submit(JOB, output="out", workers=2)  # type: ignore[call-arg]
 
 
+@pytest.mark.parametrize("role", ["map", "combine", "partition", "reduce"])
+def test_job_refuses_a_class_that_its_tasks_cannot_instantiate(role: str) -> None:
+    class Model:
+        def __init__(self, path: str) -> None: ...
+        def __call__(self, *arguments: object) -> None: ...
+
+    functions = {"map": Model("weights"), "reduce": Model("weights"), role: Model}
+    with pytest.raises(SpecError, match=rf"{role}: Model\(\) needs arguments"):
+        jr.Job(**functions)
+
+
 def test_mistakes_in_a_call_name_their_fix() -> None:
     class Model:
         def __init__(self, path: str) -> None: ...
