@@ -36,9 +36,9 @@ _SizedBatch = tuple[pa.RecordBatch, int]  # A batch and the size of its values i
 
 
 class _Partition(msgspec.Struct):
+    digest: BatchDigest | None  # None for the headers.
     buffered: list[_SizedBatch] = []
     spilled: list[tuple[int, int]] = []  # Offsets and lengths in the spill file.
-    digest: BatchDigest = msgspec.field(default_factory=BatchDigest)
     rows: int = 0  # The number of rows that have been encoded.
 
 
@@ -97,8 +97,11 @@ class BatchWriter:
         assert 0 <= partition < self._partition_count, (partition, self._partition_count)
         if not len(batch):
             return 0
+
+        is_header = partition >= self._row_partitions
         if partition not in self._partitions:
-            self._partitions[int(partition)] = _Partition()
+            self._partitions[int(partition)] = _Partition(digest=None if is_header else BatchDigest())
+
         rows_max = _BATCH_UNITS_MAX * self._plan.batch_rows_max
         bytes_max = _BATCH_UNITS_MAX * self._plan.batch_bytes
         for piece, size in cut_batch(batch, rows_max=rows_max, bytes_max=bytes_max):
@@ -108,8 +111,9 @@ class BatchWriter:
             if is_streamed or self._memory_bytes >= self._plan.buffer_bytes:
                 with phase("write"):
                     self._write_buffered()
+
         self._progress()
-        return len(batch) if partition < self._row_partitions else 0
+        return 0 if is_header else len(batch)
 
     def _buffer_batch(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
         memory = batch.get_total_buffer_size()
@@ -170,7 +174,8 @@ class BatchWriter:
 
     def _encode(self, partition: _Partition, file: PartitionFile) -> None:
         for batch in self._join_small_batches(partition.buffered):
-            partition.digest.add(batch)
+            if partition.digest is not None:
+                partition.digest.add(batch)
             self._encoder.write(file, batch)
             partition.rows += len(batch)
             self._progress()
@@ -214,7 +219,7 @@ class BatchWriter:
                 rows = 0
                 if partition := self._partitions.get(number):
                     self._write_partition(partition, file)
-                    if number < self._row_partitions:
+                    if partition.digest is not None:
                         digests.update(number.to_bytes(8, "little") + partition.digest.digest())
                     rows = partition.rows
                 file.end(rows)
