@@ -14,6 +14,7 @@ import io
 import os
 import struct
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Any, BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
@@ -146,7 +147,7 @@ class ArrowReader(ColumnarReader):
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         if self._is_file_format():
-            schema = pa.ipc.open_file(arrow.native_reader(_FILE_HEADER + self._read_footer())).schema
+            schema = pa.ipc.open_file(arrow.native_reader(_FILE_HEADER + self._footer)).schema
         else:
             schema = self._open(is_file=False, fields=[]).schema
         return schema, {field.name: VARIANT for field in schema if has_variant(field)}  # Undecodable columns.
@@ -201,8 +202,9 @@ class ArrowReader(ColumnarReader):
             return pa.ipc.open_file(pa.OSFile(os.fsencode(raw.name)), options=options)
         return pa.ipc.open_file(self._stream, options=options)
 
-    def _read_footer(self) -> bytes:
-        """Return the footer with the trailer that follows it. Raises BadInput if the file is truncated."""
+    @cached_property
+    def _footer(self) -> bytes:
+        """The footer with the trailer that follows it. Raises BadInput if the file is truncated."""
         self._stream.seek(max(0, self.file.bytes - _TRAILER.size))
         trailer = self._stream.read()
         if len(trailer) != _TRAILER.size or not trailer.endswith(_FILE_MAGIC):
@@ -216,7 +218,7 @@ class ArrowReader(ColumnarReader):
 
     def _described_bytes(self) -> int:
         """Return the end of the last batch plus the footer's size. pyarrow has already verified the footer."""
-        footer = self._read_footer()
+        footer = self._footer
         size = len(footer) - _TRAILER.size
 
         def read_integer(code: str, offset: int) -> int:
