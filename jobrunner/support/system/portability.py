@@ -448,17 +448,17 @@ def descriptor_upper_bound() -> int:
         return os.sysconf("SC_OPEN_MAX")
 
 
-def _open_descriptors() -> Iterator[tuple[int, os.stat_result, int]]:
-    """Yield each descriptor other than the standard streams, with its status and its access mode."""
+def _open_descriptors() -> Iterator[tuple[int, os.stat_result]]:
+    """Yield each descriptor other than the standard streams, with its status."""
     for fd in range(3, descriptor_upper_bound()):
         with contextlib.suppress(OSError):
-            yield fd, os.fstat(fd), fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+            yield fd, os.fstat(fd)
 
 
 def open_files() -> set[tuple[int, int]]:
     """Return the descriptor and inode of each file, pipe and socket that this process has open."""
     kinds = (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK)
-    return {(fd, status.st_ino) for fd, status, _ in _open_descriptors() if stat.S_IFMT(status.st_mode) in kinds}
+    return {(fd, status.st_ino) for fd, status in _open_descriptors() if stat.S_IFMT(status.st_mode) in kinds}
 
 
 def has_open_output() -> bool:
@@ -466,7 +466,13 @@ def has_open_output() -> bool:
     written_inodes = set()
     # Event loops wake themselves through pipes of which they hold both ends.
     read_pipe_inodes = set()
-    for _, status, access_mode in _open_descriptors():
+    for fd, status in _open_descriptors():
+        try:
+            access_mode = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+        except OSError:
+            # Another thread has closed it.
+            continue
+
         inode = (status.st_dev, status.st_ino)
         kind = stat.S_IFMT(status.st_mode)
         if access_mode != os.O_RDONLY and kind in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK):
