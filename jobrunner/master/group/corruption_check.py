@@ -11,8 +11,8 @@ The state is hashed in parts of bounded size, so that no check blocks a master f
 
     all state other than jobs ─► job ─► job ─► ...      a part has about PART_ROWS rows (tasks, locks, keys, ...)
 
-The parts cover the fields of the replicated state that this module lists. Blobs are represented by their hashes.
-corruption_monitor.py does the I/O.
+A new field of a job or a stage is hashed automatically. Other state must be listed here. Blobs are represented by their
+hashes. corruption_monitor.py does the I/O.
 """
 
 import hashlib
@@ -27,17 +27,22 @@ import msgspec
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import StageRecord
+from jobrunner.master.state.tasks import TASK_COLUMNS, StageRecord
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import JobId, MemberId
 
 PART_ROWS = 2048  # Encoding this many rows takes about a millisecond.
-_COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
+
+_COLUMNS = ("state", *TASK_COLUMNS)
 _BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving", "speculative", "memory", "isolated")
-_STAGE_FIELDS = ("started", "speculative_started", "done", "digest_sum", "recorded", "version", "ends", "is_balanced",
-                 "slices", "outputs", "sizes")  # fmt: skip
+# Large fields are hashed in slices or in part. `runs` is only for display, and `index` is derived.
+_LARGE_STAGE_FIELDS = {*_COLUMNS, *_BY_PARTITION, "spec", "reopened", "runs", "index"}
+_LARGE_JOB_FIELDS = {"submit", "stages", "commit_stages", "tally", "unsuccessful", "history", "exclusions", "losses"}
+_STAGE_FIELDS = [name for name in StageRecord.__struct_fields__ if name not in _LARGE_STAGE_FIELDS]
+_JOB_FIELDS = [name for name in JobRecord.__struct_fields__ if name not in _LARGE_JOB_FIELDS]
+
 # The cost of hashing one item of each type, relative to one task row of a stage.
 _CLUSTER_COST = 256
 _JOB_COST = 64
@@ -147,11 +152,9 @@ def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
 
 def _job_fields(job: JobRecord) -> object:
     stages = {stage.spec.name: [getattr(stage, name) for name in _STAGE_FIELDS] for stage in job.all_stages()}
-    return (
-        job.submit.job, job.submit.output, job.submit.plan, job.submit.code, job.phase, job.tally.without_ledger(),
-        job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, stages, job.history.count,
-        job.schemas, job.has_mixed_schemas, job.is_counted, job.written, job.lacks_lock, job.report,
-    )  # fmt: skip
+    small_fields = [getattr(job, name) for name in _JOB_FIELDS]
+    submission = (job.submit.job, job.submit.output, job.submit.plan, job.submit.code)
+    return submission, small_fields, stages, job.tally.without_ledger(), job.history.count
 
 
 def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: int) -> object:

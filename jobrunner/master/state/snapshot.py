@@ -28,7 +28,7 @@ from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, StageRecord
+from jobrunner.master.state.tasks import RUN_FIELDS, TASK_COLUMNS, AssignedAttempt, StageRecord
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import ForcedRelease, KeyChange, KeyValue
@@ -43,10 +43,10 @@ from jobrunner.support.ids import ClientId, Epoch, Hash, JobId, SessionId, Stage
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
 _HEADER = struct.Struct("<8sHH")
-_COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
-_STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
-                 "digest_sum", "recorded", "version", "sizes", "memory", "outputs", "run_times",
-                 "run_ms", "is_balanced", "slices", "moving", "isolated")  # fmt: skip
+_COLUMNS = (*TASK_COLUMNS, "runs")
+# These fields of a stage are converted or rebuilt. Any other is stored as it is, so `_StageImage` must have it too.
+_CONVERTED_STAGE_FIELDS = {*_COLUMNS, "spec", "state", "running", "speculative", "index"}
+_STAGE_FIELDS = [name for name in StageRecord.__struct_fields__ if name not in _CONVERTED_STAGE_FIELDS]
 
 
 class _Image(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

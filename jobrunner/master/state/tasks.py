@@ -106,6 +106,10 @@ class OutputIndex:
         self.stored[owner].append(partition)
 
 
+# The fields of a StageRecord that are arrays with one value for each task. Snapshots store them in this order.
+TASK_COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
+
+
 class StageRecord(msgspec.Struct):
     """The tasks of one stage.
 

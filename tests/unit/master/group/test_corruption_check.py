@@ -57,8 +57,10 @@ def test_change_in_any_row_or_column_is_detected(column: str) -> None:
     assert walk(state, 64) != before
 
 
-@pytest.mark.parametrize("field", ["schemas", "has_mixed_schemas", "is_counted", "written", "lacks_lock", "report"])
-def test_change_in_the_commit_state_of_a_job_is_detected(field: str) -> None:
+@pytest.mark.parametrize(
+    "field", ["schemas", "has_mixed_schemas", "is_counted", "written", "lacks_lock", "report", "submitted_ms"]
+)
+def test_change_in_a_field_of_a_job_is_detected(field: str) -> None:
     state = state_with_tasks(3)
     before = walk(state, 64)
     setattr(state.jobs[JobId("j-1")], field, "corrupt")
