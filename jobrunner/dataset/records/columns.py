@@ -4,6 +4,7 @@ All operators except `Where` produce dicts. `method` identifies the call in erro
 missing fields, so it must be unique within a job.
 """
 
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import countOf
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import np, object_reuse, pa
-from jobrunner.dataset.expressions.tree import Expression, field_path
+from jobrunner.dataset.expressions.tree import Expression, columns_in, field_path
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, row_or_pair
 from jobrunner.dataset.plan import Projection
@@ -61,16 +62,30 @@ class ProjectFields(Projector, frozen=True):
         from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
         evaluator = ChunkEvaluator(self.method, list(self.projection.computed.values()))
-        return partial(self._project, evaluator, FieldReader(self.method, self.projection.reads))
+        return partial(
+            self._project, evaluator, FieldReader(self.method, self.projection.reads), self._shared_columns()
+        )
 
-    def _project(self, evaluator: "ChunkEvaluator", fields: FieldReader, chunk: "Chunk") -> "Chunk":
+    def _shared_columns(self) -> set[str]:
+        """Return the computed columns whose values may belong to another column of the result too."""
+        computed = self.projection.computed
+        readers = Counter(column for expression in computed.values() for column in columns_in(expression))
+
+        shared = set()
+        for name, expression in computed.items():
+            path = field_path(expression)
+            is_moved = path and readers[path[0]] == 1 and not self.projection.keeps_others
+            if path != (name,) and not is_moved:
+                shared.add(name)
+        return shared
+
+    def _project(self, evaluator: "ChunkEvaluator", fields: FieldReader, shared: set[str], chunk: "Chunk") -> "Chunk":
         projection = self.projection
         chunk = _with_dicts(chunk, self.method)
 
         computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
         for name, column in computed.items():
-            # The values of a computed column may belong to another column too.
-            if field_path(projection.computed[name]) != (name,):
+            if name in shared:
                 computed[name] = column.copied()
             if self.marks_floats:
                 computed[name] = computed[name].with_marked_floats()
