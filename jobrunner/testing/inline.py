@@ -126,7 +126,7 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
         local = LocalJob(built)
         written = _WrittenRecords(built.plan)
         try:
-            with local.worker_environment(), written.observing(request.job):
+            with written.observing(request.job):
                 local.run(built.plan)
         except UserCodeError as wrapper:
             raise wrapper.error from wrapper.error.__cause__

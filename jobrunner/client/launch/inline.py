@@ -8,9 +8,10 @@ There are no masters and no retries. The input, the shuffle and the commit are t
 
 import bdb
 import logging
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 
 import msgspec
 
@@ -56,68 +57,30 @@ logger = logging.getLogger(__name__)
 _CLUSTER_ONLY_OPTIONS = ("resume", "checkpoint")
 
 
-class LocalJob:
+class LocalTasks(ABC):
     """The tasks of a job in this process.
 
     After `run`, `tally` has the job's counters and notes, and `sealed` the final result of each task that wrote output.
     """
 
+    task_errors: type[BaseException]  # The exceptions of `run` that mean that a task failed.
+
     def __init__(self, built: BuiltJob) -> None:
         self._job = built.graph
-        self._code = built.blobs[built.plan.code]
-        # A small query has little input, and no user code to isolate.
-        if not built.plan.is_small_query:
-            self._snapshot = snapshot_of(built.graph)
-            self._isolation = Isolation(self._snapshot)  # Keeps the functions' state from leaking between tasks.
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
         self.tasks: dict[str, int] = {}  # The number of tasks of each stage that has begun.
         self.attempt: AttemptId | None = None  # The attempt that started last.
 
-    @contextmanager
-    def worker_environment(self) -> Iterator[None]:
-        """Set up this process as a worker would, with the job's classes and side files."""
-        snapshot = self._snapshot
-        register_classes(snapshot.classes)
-        with (
-            preserve_random_state(),  # Each task reseeds the generators.
-            adopting_generators(snapshot.generators.values()),
-            temporary_side_files(open_code(self._code).files),
-        ):
-            yield
-
+    @abstractmethod
     def run(self, plan: JobPlan) -> None:
-        """Run all tasks, and propagate their errors.
+        """Run all tasks, and propagate their errors. Raises Fatal where the masters would fail the job."""
 
-        Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
-        """
+    @contextmanager
+    def _attempts(self, plan: JobPlan) -> Iterator[LocalAttempts]:
         with locked_temporary_directory() as directory:
-            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
-            # A small query has no user code, and isolation would undo changes made by other threads.
-            if plan.is_small_query:
-                # The classes of an earlier job would change how rows are pickled.
-                register_classes(())
-                with new_slot():
-                    self._run_stages(attempts.run, attempts.tasks_of, plan)
-                return
-
-            if self._job.keeps_processes:
-                # The job allows its functions to keep state between tasks.
-                with self._isolation.process(), new_slot():
-                    self._run_stages(attempts.run, attempts.tasks_of, plan)
-                return
-
-            def run_isolated(attempt: AttemptId, *, schemas: dict[str, str]) -> MapResult | OutputResult:
-                with self._isolation.task():
-                    return attempts.run(attempt, schemas=schemas)
-
-            with new_slot():
-                self._run_stages(run_isolated, attempts.tasks_of, plan)
-
-            # If the next check fails, no single task can be blamed.
-            self.attempt = None
-            self._isolation.check_large_objects()
+            yield LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
 
     def _run_stages(
         self, run: Callable[..., MapResult | OutputResult], tasks_of: Callable[[StageName], int], plan: JobPlan
@@ -170,6 +133,65 @@ class LocalJob:
             raise Fatal(message)
 
 
+class SmallQuery(LocalTasks):
+    """A job without user code. It is not isolated, since that would undo changes made by other threads."""
+
+    # Any other exception comes from a signal handler.
+    task_errors = Exception
+
+    def run(self, plan: JobPlan) -> None:
+        # The classes of an earlier job would change how rows are pickled.
+        register_classes(())
+        with self._attempts(plan) as attempts, new_slot():
+            self._run_stages(attempts.run, attempts.tasks_of, plan)
+
+
+class LocalJob(LocalTasks):
+    """A job whose functions see what they would on a worker. `run` raises SpecError if a task leaves state behind."""
+
+    # A function that raises SystemExit also fails its attempt.
+    task_errors = BaseException
+
+    def __init__(self, built: BuiltJob) -> None:
+        super().__init__(built)
+        self._code = built.blobs[built.plan.code]
+        self._snapshot = snapshot_of(built.graph)
+        self._isolation = Isolation(self._snapshot)
+
+    def run(self, plan: JobPlan) -> None:
+        with self._worker_environment(), self._attempts(plan) as attempts:
+            if self._job.keeps_processes:
+                # The job allows its functions to keep state between tasks.
+                with self._isolation.process(), new_slot():
+                    self._run_stages(attempts.run, attempts.tasks_of, plan)
+            else:
+                self._run_isolated(attempts, plan)
+
+    @contextmanager
+    def _worker_environment(self) -> Iterator[None]:
+        """Set up this process as a worker would, with the job's classes and side files."""
+        register_classes(self._snapshot.classes)
+        with (
+            # Each task reseeds the generators.
+            preserve_random_state(),
+            adopting_generators(self._snapshot.generators.values()),
+            temporary_side_files(open_code(self._code).files),
+        ):
+            yield
+
+    def _run_isolated(self, attempts: LocalAttempts, plan: JobPlan) -> None:
+        def run_attempt(attempt: AttemptId, *, schemas: dict[str, str]) -> MapResult | OutputResult:
+            with self._isolation.task():
+                return attempts.run(attempt, schemas=schemas)
+
+        with new_slot():
+            self._run_stages(run_attempt, attempts.tasks_of, plan)
+
+        # If the next check fails, no single task can be blamed.
+        self.attempt = None
+        self._isolation.check_large_objects()
+
+
 def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
     return {stage.name: [edge.source for edge in stage.edges] for stage in plan.stages}
 
@@ -188,7 +210,15 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
             f"{option('inline')} cannot be combined with the setting output.external_lock, because only masters can "
             "hold that lock"
         )
-    return run_planned_inline(plan_in_process(request, settings, slots=slots), settings)
+
+    built = plan_in_process(request, settings, slots=slots)
+    return _run_and_commit(LocalJob(built), built, settings)
+
+
+@planning_lock()
+def run_small_query(built: BuiltJob, settings: Settings) -> JobStatus:
+    """Run a job whose plan `is_small_query`, and return its final status. Raises the errors of a commit."""
+    return _run_and_commit(SmallQuery(built), built, settings)
 
 
 def plan_in_process(
@@ -200,14 +230,12 @@ def plan_in_process(
         return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)
 
 
-@planning_lock()
-def run_planned_inline(built: BuiltJob, settings: Settings) -> JobStatus:
-    """Run a job that keeps no finished work, and return its final status. Raises the errors of a commit."""
-    local = LocalJob(built)
+def _run_and_commit(local: LocalTasks, built: BuiltJob, settings: Settings) -> JobStatus:
     traffic_before = traffic.counts()
     committer = committer_for(built.plan)
     # Retry a commit step that raises OSError, as the masters would on a cluster.
     retry = RetryPolicy(settings.output.publish_attempts_max, settings.output.retry_ms)
+
     with sentinel(built.plan):
         try:
             retry.run_mandatory(committer.set_up, step="set up", url=built.plan.output.url)
@@ -215,12 +243,14 @@ def run_planned_inline(built: BuiltJob, settings: Settings) -> JobStatus:
         except BaseException:
             committer.clean_up()
             raise
+
     outcome = error or _publish(committer, local, built.plan, retry)
     try:
         committer.clean_up()
     except StorageFailed as failure:
         # As on a cluster, this does not change the job's outcome.
         logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
+
     local.tally.traffic = traffic.since(traffic_before)
     return _status(built, local, outcome)
 
@@ -237,15 +267,12 @@ def _isolate_sampling(job: JobGraph) -> Iterator[None]:
     isolation.check_large_objects()
 
 
-def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError | None:
+def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError | None:
     try:
-        with nullcontext() if plan.is_small_query else local.worker_environment():
-            local.run(plan)
+        local.run(plan)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # SystemExit also fails an attempt.
-        if plan.is_small_query and not isinstance(error, Exception):  # Raised by a signal handler, not a task.
-            raise
+    except local.task_errors as error:
         if isinstance(original_error(error), bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
 
@@ -266,7 +293,7 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
     return None
 
 
-def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: RetryPolicy) -> RunReport | JobError:
+def _publish(committer: OutputCommitter, local: LocalTasks, plan: JobPlan, retry: RetryPolicy) -> RunReport | JobError:
     """Publish the output. If this is interrupted, the staged files stay for `jobrunner recover`."""
     winners = [
         Winner(plan.output_partition(result.attempt), result.attempt.attempt, result.token, result.files)
@@ -282,7 +309,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: 
         return JobError("commit_refused", str(error))
 
 
-def _status(built: BuiltJob, local: LocalJob, outcome: RunReport | JobError) -> JobStatus:
+def _status(built: BuiltJob, local: LocalTasks, outcome: RunReport | JobError) -> JobStatus:
     submit = built.submit
     specs = [msgspec.structs.replace(spec, tasks=local.tasks.get(spec.name, spec.tasks)) for spec in submit.stages]
     stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in specs]

@@ -36,8 +36,7 @@ def run_locally(job: Job, directory: Path, source: str | list[str], name: str = 
     committer.write_sentinel()
     try:
         committer.set_up()
-        with local.worker_environment():
-            local.run(plan)
+        local.run(plan)
         sealed = local.sealed.values()
         winners = [Winner(plan.output_partition(it.attempt), it.attempt.attempt, it.token, it.files) for it in sealed]
         committer.publish(Winners(winners, {}))
