@@ -149,12 +149,16 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     return expecting_run(options, preload, urls=urls)
 
 
-def _start_cluster_if_needed(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
+@contextmanager
+def _running_query(root: Node, options: CollectOptions) -> Iterator[None]:
+    """Apply a query's storage options, and start its cluster early if it will need one."""
+    # Without a cluster, only cache the footers and small files that are read.
+    preparation: AbstractContextManager[None] = tails
     if needs_cluster(root, options) or looks_large(reads_of(root)):
-        return _expecting_run(root, options)
+        preparation = _expecting_run(root, options)
 
-    # Start no cluster. This context only caches the footers and small files that are read.
-    return tails
+    with preparation, storage_of(options).applied():
+        yield
 
 
 class Runs:
@@ -185,7 +189,7 @@ class Runs:
     @traffic.planning()  # Counts the storage traffic of planning as part of the job's.
     def count(self, options: CollectOptions) -> int:
         options = collect_options(options)
-        with _start_cluster_if_needed(self._node, options), storage_of(options).applied():
+        with _running_query(self._node, options):
             plan = _resolve_query(self._node, options, needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
@@ -193,13 +197,13 @@ class Runs:
     @traffic.planning()
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
         options = collect_options(options)
-        with _start_cluster_if_needed(self._node, options), storage_of(options).applied():
+        with _running_query(self._node, options):
             return self._records(_resolve_query(node, options), options)
 
     @traffic.planning()
     def to_arrow(self, options: CollectOptions) -> pa.Table:
         options = collect_options(options)
-        with _start_cluster_if_needed(self._node, options), storage_of(options).applied():
+        with _running_query(self._node, options):
             return self._table(_resolve_query(self._node, options), options)
 
     @traffic.planning()
@@ -227,7 +231,7 @@ class Runs:
                     "what was loaded; write the new rows to a table, and compute from that"
                 )
 
-        with _start_cluster_if_needed(self._node, options), storage_of(options).applied(), ExitStack() as cleanup:
+        with _running_query(self._node, options), ExitStack() as cleanup:
             plan = _resolve_query(self._node, options)
             if plan.is_typed(plan.root):
                 compiled = compile_plan(plan, "rows", _lossless_format(plan), is_ordered=True)
