@@ -157,12 +157,8 @@ class CutChooser(msgspec.Struct, frozen=True):
             if size <= whole_bytes_max:
                 entry.is_splittable = False
             elif may_quote_newlines and entry.is_splittable and fits_in_split(size, split_bytes):
-                # A cut inside a quoted field could fail a job that succeeds with fewer slots. TextRanges are safe,
-                # because each task tracks quoting from the start of the file.
-                entry.is_splittable = False
-                ranges = round(size / task_bytes)
-                if ranges > 1 and is_built_in(self.format):
-                    entry.set_cut(TextRanges(ranges, size))
+                # A cut inside a quoted field could fail a job that succeeds with fewer slots.
+                self._cut_between_rows(entry, ranges=round(size / task_bytes))
 
     def _cut_around_quoted_newlines(self, goal: TaskGoal) -> None:
         """Avoid cuts at arbitrary lines if rows are seen to span lines. Each task then scans from the start."""
@@ -181,10 +177,14 @@ class CutChooser(msgspec.Struct, frozen=True):
         tasks = self.request.usable_slots() if isinstance(goal, SplitBySize) else goal.count
         task_bytes = self._bytes_per_task(tasks)
         for entry in entries:
-            entry.is_splittable = False
             ranges = min(round(entry.file.bytes / task_bytes), _QUOTED_RANGES_MAX)
-            if ranges > 1 and is_built_in(self.format):
-                entry.set_cut(TextRanges(ranges, entry.file.bytes))
+            self._cut_between_rows(entry, ranges=ranges)
+
+    def _cut_between_rows(self, entry: FileToSplit, *, ranges: int) -> None:
+        """Cut a file into ranges whose tasks track quoting from its start. A user's format gets the whole file."""
+        entry.is_splittable = False
+        if ranges > 1 and is_built_in(self.format):
+            entry.set_cut(TextRanges(ranges, entry.file.bytes))
 
     def _cut_compressed_text_for_idle_slots(self) -> None:
         range_bytes = self.section.split_bytes
