@@ -20,9 +20,11 @@ Workers import your script, so put its side effects under `if __name__ == "__mai
 
 import importlib
 
-TYPE_CHECKING = False  # Avoids the slow import of `typing`, which the CLI would pay twice when it re-executes itself.
+# Avoids the slow import of `typing`, which the CLI would pay twice when it re-executes itself.
+TYPE_CHECKING = False
 
-if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, so that `import jobrunner` is fast.
+# At run time, `__getattr__` imports each name on first use, so that `import jobrunner` is fast.
+if TYPE_CHECKING:
     from jobrunner.client.configuration import configure
     from jobrunner.client.job import Input, Job, Step
     from jobrunner.client.remote.async_client import AsyncClient
@@ -124,7 +126,8 @@ if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, 
         UnknownJob,
     )
 
-__version__ = "0.1.0"  # pyproject.toml reads the version from here.
+# pyproject.toml reads the version from here.
+__version__ = "0.1.0"
 
 __all__ = [
     "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CompactionReport",
@@ -195,7 +198,8 @@ _NAMES_BY_MODULE = {
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 
-if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.
+# A type checker would otherwise accept any attribute.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name not in _MODULE_BY_NAME:
@@ -204,7 +208,8 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.
 
         with fast_imports():
             value = getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)
-        globals()[name] = value  # Cache it, so that later lookups bypass __getattr__.
+        # Cache it, so that later lookups bypass __getattr__.
+        globals()[name] = value
         return value
 
 

@@ -16,11 +16,17 @@ import pytest
 
 # Tests in these directories share one cluster.
 _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
-_ON_HDFS = ("test_committers.py", "test_hdfs.py")  # These share one JVM.
+
+# These share one JVM.
+_ON_HDFS = ("test_committers.py", "test_hdfs.py")
+
 _SIMULATION = Path(__file__).parent / "simulation"
 # These run before other tests have started threads: one forks pytest, and one observes the reads of all threads.
 _BEFORE_THREADS = ("test_committer_failpoints.py", "test_reuse.py")
-_WORKER = Path(__file__).parent / "integration" / "worker"  # These fork it too, in another process.
+
+# These fork it too, in another process.
+_WORKER = Path(__file__).parent / "integration" / "worker"
+
 # Each job in integration/stores would import some of these. None starts a thread or reads credentials on import.
 _STORE_LIBRARIES = (
     "azure.identity.aio",
@@ -35,7 +41,10 @@ _STORE_LIBRARIES = (
 # .ci/run names a file here. The quick tests that pass are added to it, and the run of all tests leaves them out.
 _PASSED_FILE = os.environ.get("JOBRUNNER_PASSED_TESTS")
 _DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "uv")  # In the user's cache directory.
-_KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
+
+# Longer than a session, because several may run at once.
+_KEPT_MS = 3 * 3_600_000
+
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 
 
@@ -51,7 +60,9 @@ def pytest_configure() -> None:
     os.environ["SSL_CERT_FILE"] = os.devnull
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if "PYTEST_XDIST_WORKER" not in os.environ:  # Workers inherit the variable.
+
+    # Workers inherit the variable.
+    if "PYTEST_XDIST_WORKER" not in os.environ:
         with contextlib.suppress(OSError):
             _use_own_cache()
     # Hypothesis would otherwise fail a correct test because the machine is slow or busy.
@@ -69,7 +80,8 @@ def _fix_examples() -> None:
     In CI it fixes its seeds, but it also draws constants from all modules imported so far, which depend on the tests
     that ran earlier in the process. It has no setting for this.
     """
-    with contextlib.suppress(ImportError):  # Older versions draw no constants.
+    # Older versions draw no constants.
+    with contextlib.suppress(ImportError):
         from hypothesis.internal.conjecture import providers
 
         providers.is_local_module_file = lambda path: False  # type: ignore[attr-defined]
@@ -131,7 +143,8 @@ def _mark_further_cases(items: list[pytest.Item], *, has_all_cases: bool) -> Non
         chosen: set[str] = set()
         for pattern in cases[0].get_closest_marker("ci_cases").args:
             matches = fnmatch.filter(candidates, pattern)
-            if has_all_cases and not matches:  # Renaming a case must not silently remove it from CI.
+            # Renaming a case must not silently remove it from CI.
+            if has_all_cases and not matches:
                 raise pytest.UsageError(f"{test}: {pattern!r} of ci_cases matches none of {candidates}")
             chosen.update(matches)
         for case in cases:
@@ -210,7 +223,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         for logs in dict.fromkeys(logs for value in fixtures if callable(logs := _logs_of(value))):
             try:
                 report.sections.append(("logs of the daemons", logs()))
-            except OSError as error:  # The log has since been deleted.
+            except OSError as error:
+                # The log has since been deleted.
                 report.sections.append(("logs of the daemons", str(error)))
     return report
 

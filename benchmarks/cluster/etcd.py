@@ -17,7 +17,9 @@ messages = grpc.protos("benchmarks/cluster/etcd.proto")
 
 _SERVERS = 3
 _WAIT_S_MAX = 60
-_RETRY_S = 0.1  # A follower forwards a write to a failed leader, and then waits in vain.
+
+# A follower forwards a write to a failed leader, and then waits in vain.
+_RETRY_S = 0.1
 
 
 class Member:
@@ -87,7 +89,8 @@ async def etcd_servers(directory: Path, *, clients: int) -> AsyncIterator[EtcdSe
             stack.callback(process.kill)
             channel = await stack.enter_async_context(grpc.aio.insecure_channel(addresses[number]))
             members.append(Member(channel, process.pid))
-        (leader,) = [member for member in members if await member.is_leader()]  # A member answers once it has a leader.
+        # A member answers once it has a leader.
+        (leader,) = [member for member in members if await member.is_leader()]
         members.remove(leader)
         leases = [await leader.grant(messages.LeaseGrantRequest(ttl=3_600)) for _ in range(clients)]
         yield EtcdService(leader=leader, follower=members[0], leases=[lease.id for lease in leases])

@@ -52,7 +52,8 @@ async def _cycle_ms(service: LockService, *, clients: int, locks: int, cycles: i
 
 async def _failover_ms(service: LockService, fault: signal.Signals) -> float:
     await service.put("before", b"1")
-    await asyncio.sleep(1)  # Followers learn that the cluster is healthy.
+    # Followers learn that the cluster is healthy.
+    await asyncio.sleep(1)
     os.kill(service.leader_pid, fault)
     started = time.perf_counter()
     try:

@@ -19,10 +19,12 @@ def with_jobrunner(trial: Trial) -> Figures:
         slots=4,
         maps=25 * workers,
         reduces=2 * workers,
-        map_s=workers / 250,  # The cluster finishes about 1,000 maps per second, whatever its size.
+        # The cluster finishes about 1,000 maps per second, whatever its size.
+        map_s=workers / 250,
         reduce_s=workers / 500,
         stretch=10 if has_job else 2,
-        idle_s=max(1, workers / 125),  # Two heartbeats of each worker in a large cluster.
+        # Two heartbeats of each worker in a large cluster.
+        idle_s=max(1, workers / 125),
     )
     return run_load(trial.output, load)
 

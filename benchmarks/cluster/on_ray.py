@@ -11,7 +11,9 @@ from benchmarks.runner.definition import CPUS, Benchmark, Figures, Side, Trial
 _KEYS = 1000  # Also the rows of the small input.
 _FILES = 8
 _LATER_QUERIES = 5
-_LARGE_NODE_CPUS = 16  # Logical CPUs, whatever the machine has.
+
+# Logical CPUs, whatever the machine has.
+_LARGE_NODE_CPUS = 16
 
 Rows = list[dict[str, int]]
 

@@ -324,7 +324,8 @@ class Simulation:
         """Measure the load of liveness. Only the part that workers cause is slowed down by stretched timers."""
         empty = await self._leader_cores(self.load.idle_s / 4)
         await self._join()
-        await asyncio.sleep(self.load.idle_s / 2)  # The workers learn the intervals for a cluster of this size.
+        # The workers learn the intervals for a cluster of this size.
+        await asyncio.sleep(self.load.idle_s / 2)
         cores = await self._leader_cores(self.load.idle_s)
         return {"The leader without a job, cores": empty + (cores - empty) * self.load.stretch}
 
@@ -358,7 +359,8 @@ class Simulation:
 
 def run_load(directory: Path, load: Load) -> Figures:
     raise_descriptor_limit()
-    gc.set_threshold(200_000, 100, 100)  # Otherwise collections take most of this process's time.
+    # Otherwise collections take most of this process's time.
+    gc.set_threshold(200_000, 100, 100)
     logging.disable(logging.WARNING)
     masters = start_masters(directory, stretch=load.stretch, finds_stalls=load.has_job)
 

@@ -48,5 +48,6 @@ BENCHMARK = Benchmark(
     tiny_size=10,
     rounds=1,
     generate=generate,
-    input_directories=lambda trial: [],  # Do not read 100 TB of sparse files into the page cache.
+    # Do not read 100 TB of sparse files into the page cache.
+    input_directories=lambda trial: [],
 )

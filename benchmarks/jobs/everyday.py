@@ -69,7 +69,8 @@ def _pool_map(work: Workload, path: Path) -> None:
     for key, values in groups.items():
         if work.combine and len(values) > 1:
             values = [value for _, value in work.combine(key, values)]
-        partitions[hash(key) % _PARTITIONS][key] = values  # Forked processes share the hash seed.
+        # Forked processes share the hash seed.
+        partitions[hash(key) % _PARTITIONS][key] = values
     for number, partition in enumerate(partitions):
         Path(f"block-{number}-{path.name}").write_bytes(pickle.dumps(partition, pickle.HIGHEST_PROTOCOL))
 

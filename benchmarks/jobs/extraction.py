@@ -67,7 +67,8 @@ def with_datatrove(trial: Trial) -> None:
 def with_daft(trial: Trial) -> None:
     import daft
 
-    @daft.cls(max_concurrency=CPUS, use_process=True)  # Threads would wait for the GIL.
+    # Threads would wait for the GIL.
+    @daft.cls(max_concurrency=CPUS, use_process=True)
     class Extractor:
         def __call__(self, html: str) -> str:
             from benchmarks.jobs.extractor import text_of

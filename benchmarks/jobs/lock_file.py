@@ -33,7 +33,8 @@ def two_jobs(trial: Trial, home: Path) -> Figures:
     from jobrunner.testing import LocalCluster
 
     home.mkdir()
-    os.environ["XDG_CACHE_HOME"] = str(home)  # It has no environment yet.
+    # It has no environment yet.
+    os.environ["XDG_CACHE_HOME"] = str(home)
     reads_locks = "check_versions" in inspect.signature(jr.Job).parameters  # False for an old --base.
     requirements = trial.data / ("uv.lock" if reads_locks else "requirements.txt")
     job = jr.Job(map=times, requirements=requirements)

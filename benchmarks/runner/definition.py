@@ -10,7 +10,8 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[2]
 CPUS = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
 
-Figures = dict[str, float]  # Costs, so less is better. Each label names its unit.
+# Costs, so less is better. Each label names its unit.
+Figures = dict[str, float]
 
 
 class BenchmarkError(Exception):

@@ -40,7 +40,8 @@ def distant_store() -> tuple[s3fs.S3FileSystem, dict[str, str]]:
 
 async def _serve(port: int, tasks: set, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
     """Forward one connection. The first bytes that follow a response begin a request, and wait."""
-    tasks.add(asyncio.current_task())  # The loop's own reference is weak.
+    # The loop's own reference is weak.
+    tasks.add(asyncio.current_task())
     from_store, to_store = await asyncio.open_connection("127.0.0.1", port, limit=_CHUNK_BYTES)
     speaker = from_store
 

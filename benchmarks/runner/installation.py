@@ -49,7 +49,8 @@ def _cached(name: str, key: object, build: Callable[[Path], None]) -> Path:
     home = CACHE / f"{name}-{digest}"
     home.mkdir(parents=True, exist_ok=True)
     directory = home / "files"
-    marker = home / "complete"  # Environments and Iceberg tables hold absolute paths, so they cannot be renamed.
+    # Environments and Iceberg tables hold absolute paths, so they cannot be renamed.
+    marker = home / "complete"
     with open(home / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not marker.exists():

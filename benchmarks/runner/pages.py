@@ -12,7 +12,8 @@ PAGES = (ROOT / "benchmarks/README.md", ROOT / "docs/reference/scale.md")
 CHART = ROOT / "docs/_images/speed.svg"
 TABLE = re.compile(r"<!-- record: (?P<name>[\w-]+) -->\n.*?<!-- end -->", re.DOTALL)
 
-_MEAN_ROWS_MIN = 6  # A shorter table needs no summary.
+# A shorter table needs no summary.
+_MEAN_ROWS_MIN = 6
 
 
 def generated_files() -> dict[Path, str]:
@@ -65,7 +66,8 @@ def _cell(record: Record, *, label: str, side: str) -> str:
 
 
 def _mean_ratio(record: Record, side: str) -> str:
-    labels = [label for label in record.samples if not label.endswith(", GB")]  # Peaks must not dilute the times.
+    # Peaks must not dilute the times.
+    labels = [label for label in record.samples if not label.endswith(", GB")]
     ratios = [_ratio(record, label=label, side=side) for label in labels]
     known = [ratio for ratio in ratios if ratio and ratio > 0]
     return f"({geometric_mean(known):.2f}×)" if known else ""

@@ -24,7 +24,8 @@ DASK = Peer(packages=("dask==2026.11.0", "distributed==2026.11.0", *_PANDAS))
 RAY = Peer(packages=("ray[data]==2.61.0", *_PANDAS))
 SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("java",))
 SPARK_WITH_DELTA = Peer(
-    packages=("pyspark==4.1.4",),  # Delta publishes its jars for an older Spark than the newest.
+    # Delta publishes its jars for an older Spark than the newest.
+    packages=("pyspark==4.1.4",),
     lone_jars=(
         "io.delta:delta-spark_4.1_2.13:4.4.1",
         "io.delta:delta-storage:4.4.1",
@@ -66,9 +67,11 @@ def become_hadoop(main_class: str, *arguments: object) -> None:
         "mapreduce.local.map.tasks.maximum": CPUS,
         "mapreduce.local.reduce.tasks.maximum": CPUS,
         "mapreduce.job.reduces": CPUS,
-        "mapreduce.task.io.sort.mb": 400,  # A map spills only once.
+        # A map spills only once.
+        "mapreduce.task.io.sort.mb": 400,
         "fs.local.block.size": 128 << 20,
-        "mapreduce.client.completion.pollinterval": 50,  # The default would add up to 5 s.
+        # The default would add up to 5 s.
+        "mapreduce.client.completion.pollinterval": 50,
         "mapreduce.client.progressmonitor.pollinterval": 50,
     }
     options = [f"-D{name}={value}" for name, value in properties.items()]
@@ -82,8 +85,10 @@ def spark_session(more_settings: Mapping[str, str] | None = None):
     settings = {
         "spark.master": f"local[{CPUS}]",
         "spark.driver.memory": _HEAP,
-        "spark.python.worker.memory": "2g",  # Python's groups stay in memory.
-        "spark.sql.shuffle.partitions": CPUS,  # The default of 200 is for clusters.
+        # Python's groups stay in memory.
+        "spark.python.worker.memory": "2g",
+        # The default of 200 is for clusters.
+        "spark.sql.shuffle.partitions": CPUS,
         "spark.local.dir": os.path.abspath("spark"),
         "spark.ui.enabled": "false",
         "spark.ui.showConsoleProgress": "false",
@@ -116,7 +121,8 @@ def ray_data():
 
         context = ray.data.DataContext.get_current()
         context.enable_progress_bars = False
-        context.default_hash_shuffle_parallelism = CPUS  # The default of 200 is for clusters.
+        # The default of 200 is for clusters.
+        context.default_hash_shuffle_parallelism = CPUS
         yield ray.data
 
 
@@ -124,7 +130,8 @@ def write_ray_lines(dataset, output: Path) -> None:
     """Write a dataset of Ray Data as tab-separated lines."""
     from pyarrow import csv
 
-    def options() -> dict[str, object]:  # A function, because they cannot be pickled.
+    # A function, because they cannot be pickled.
+    def options() -> dict[str, object]:
         return {"write_options": csv.WriteOptions(include_header=False, delimiter="\t", quoting_style="none")}
 
     dataset.write_csv(str(output), arrow_csv_args_fn=options)

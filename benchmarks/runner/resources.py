@@ -45,5 +45,6 @@ def _memory_bytes(directory: Path) -> int:
 
 
 def _disk_bytes(directory: Path) -> int:
-    usage = subprocess.run(["du", "-sB1", directory], capture_output=True, text=True, check=False)  # Files may vanish.
+    # Files may vanish.
+    usage = subprocess.run(["du", "-sB1", directory], capture_output=True, text=True, check=False)
     return int(usage.stdout.split()[0])

@@ -94,7 +94,8 @@ def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Tri
             seconds = samples[trial.workload]
             limit_s = max(_SLOW_S, _SLOW_RATIO * seconds[first_name][0])
             sides = [entry for entry in sides if entry.side.peer is None or seconds[entry.side.name][0] < limit_s]
-        sides = sides[::-1]  # No side always follows the same other side.
+        # No side always follows the same other side.
+        sides = sides[::-1]
     return samples
 
 
@@ -110,7 +111,8 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JOBRUNNER_"))}
     variables["PYTHONPATH"] = str(workspace)
     variables["CLASSPATH"] = installation.class_path
-    variables["DO_NOT_TRACK"] = "true"  # Daft would report its use from a background thread.
+    # Daft would report its use from a background thread.
+    variables["DO_NOT_TRACK"] = "true"
     variables["XDG_CACHE_HOME"] = str(workspace / "cache" / side.name)
 
     sampling = nullcontext({})
@@ -122,7 +124,8 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     with benchmark.fixture(trial):
         if benchmark.generate is not None:
             _fill_page_cache(benchmark.input_directories(trial))
-        os.sync()  # Otherwise this side would wait for the dirty pages of the previous one.
+        # Otherwise this side would wait for the dirty pages of the previous one.
+        os.sync()
         with sampling as peaks:
             seconds = _time_process(command, variables, directory)
         figures = {trial.workload: seconds, **peaks}
@@ -151,7 +154,8 @@ def _time_process(command: Sequence[str | Path], variables: dict[str, str], dire
         process = subprocess.Popen(
             command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
         )
-    deadline = threading.Timer(_TRIAL_S_MAX, _stop, [process])  # A wait with a timeout would poll, and round times up.
+    # A wait with a timeout would poll, and round times up.
+    deadline = threading.Timer(_TRIAL_S_MAX, _stop, [process])
     deadline.start()
     try:
         status = process.wait()

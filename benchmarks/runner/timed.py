@@ -18,7 +18,9 @@ def main() -> None:
         import json
 
         Path(FIGURES_FILE).write_text(json.dumps(figures))
-    if "daft" in sys.modules:  # Its threads can crash Python's shutdown, so it skips that, which also saves it time.
+
+    # Its threads can crash Python's shutdown, so it skips that, which also saves it time.
+    if "daft" in sys.modules:
         os._exit(0)
 
 

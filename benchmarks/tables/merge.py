@@ -68,7 +68,8 @@ def generate(directory: Path, rows: int) -> None:
 
 @contextmanager
 def copy_of_table(trial: Trial) -> Iterator[None]:
-    shutil.copytree(trial.data / "table", trial.output, copy_function=os.link)  # Delta never changes a file.
+    # Delta never changes a file.
+    shutil.copytree(trial.data / "table", trial.output, copy_function=os.link)
     yield
 
 

@@ -147,7 +147,8 @@ def with_daft(trial: Trial) -> None:
                 sales = sales.where(daft.col("day") == 1)
             result = sales.groupby("shop").sum("cents")
     _save(trial, result.to_pylist())
-    os._exit(0)  # It does not always exit cleanly.
+    # It does not always exit cleanly.
+    os._exit(0)
 
 
 def with_deltalake(trial: Trial) -> None:

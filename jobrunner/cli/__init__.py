@@ -19,7 +19,10 @@ from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_
 
 # These commands need the same PYTHONHASHSEED as tasks: they fork tasks, or import a job whose globals may use `hash()`.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
-_ENTRY_POINTS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Only these are safe to re-execute.
+
+# Only these are safe to re-execute.
+_ENTRY_POINTS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))
+
 _NON_EMBEDDED_FLAGS = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")
 
 

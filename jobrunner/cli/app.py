@@ -46,9 +46,11 @@ class ErrorReportingGroup(TyperGroup):
         except JobrunnerError as error:
             report(error)
             raise typer.Exit(error.exit_status) from None
-        except BrokenPipeError:  # For example, `| head`. Click exits silently.
+        except BrokenPipeError:
+            # For example, `| head`. Click exits silently.
             raise
-        except OSError as error:  # For example, stdout is a file on a full disk.
+        except OSError as error:
+            # For example, stdout is a file on a full disk.
             redirect_to_devnull(sys.stdout)
             report(SpecError(str(error)))
             raise typer.Exit(SpecError.exit_status) from None

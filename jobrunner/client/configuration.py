@@ -46,7 +46,8 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     check_names(DefaultOptions, options)
     resolve_options(DefaultOptions, {name: value for name, value in options.items() if value is not None})
     if options.get("settings") is not None:
-        from jobrunner.support.settings.loader import checked_settings  # Lazy: workers do not need it.
+        # Lazy: workers do not need it.
+        from jobrunner.support.settings.loader import checked_settings
 
         checked_settings(options["settings"])
     read_resource_request(options.get("cpus"), options.get("memory"), options.get("gpus"))

@@ -35,7 +35,9 @@ T = TypeVar("T")
 
 _RETRY_S = 0.5
 _WARNING_INTERVAL_S = 10.0
-_WAIT_S_MAX = 600.0  # After this, the daemon exits with status 3 and its supervisor restarts it.
+
+# After this, the daemon exits with status 3 and its supervisor restarts it.
+_WAIT_S_MAX = 600.0
 
 
 class BindAddress(msgspec.Struct, frozen=True):

@@ -16,7 +16,9 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import install_command
 
 VALIDITY_DAYS = 3650
-SERVER_NAME = "jobrunner"  # jobrunner verifies only the CA, but clients such as Prometheus require a name.
+
+# jobrunner verifies only the CA, but clients such as Prometheus require a name.
+SERVER_NAME = "jobrunner"
 
 
 def make_certificates(directory: Path) -> Certificates:
@@ -44,7 +46,8 @@ def make_certificates(directory: Path) -> Certificates:
             .issuer_name(common_name(ca_name))
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - timedelta(days=1))  # Allow for clock skew.
+            # Allow for clock skew.
+            .not_valid_before(now - timedelta(days=1))
             .not_valid_after(now + timedelta(days=VALIDITY_DAYS))
             .add_extension(x509.BasicConstraints(ca=name == ca_name, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)

@@ -45,8 +45,11 @@ if TYPE_CHECKING:
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
 
-_LOCK_TIMEOUT_S = 10.0  # Several daemons may start from one directory concurrently.
-SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop would delay the log writer's thread.
+# Several daemons may start from one directory concurrently.
+_LOCK_TIMEOUT_S = 10.0
+
+# With Python's default, a busy event loop would delay the log writer's thread.
+SWITCH_INTERVAL_S = 0.0005
 
 
 class _SanitizingFormatter(logging.Formatter):
@@ -99,7 +102,8 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
     # The wrappers keep garbage collection pauses short, and stop the master if its directory disappears.
     try:
         status = run_loop(with_short_gc_pauses(run_in_own_directory(serving, file, config.member)))
-        if status:  # Report a deleted directory if that was the cause.
+        # Report a deleted directory if that was the cause.
+        if status:
             check_own_directory(str(file), config.member)
         return status
     except CorruptData:
@@ -109,7 +113,8 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
 
 def _master_config(directory: ClusterDir, master_id: int) -> MasterConfig:
     settings = directory.settings()
-    ui_address(settings.web)  # Validate before anything starts; raises SpecError.
+    # Validate before anything starts; raises SpecError.
+    ui_address(settings.web)
     directory.check_rules(settings)
     return MasterConfig(
         cluster_id=directory.cluster_id,
@@ -131,7 +136,8 @@ def serve_worker_of(
     fork_server: "ForkServerHandle",
     *,
     handle_sigint: bool,
-    finished: tuple[str, ...] = (),  # Where to keep task output for resumed runs. Defaults to worker-N/finished.
+    # Where to keep task output for resumed runs. Defaults to worker-N/finished.
+    finished: tuple[str, ...] = (),
 ) -> int:
     """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
@@ -193,7 +199,8 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
     """
     if file.exists() or not (cluster.path / CLUSTER_FILE).exists():
         return False
-    if os.fstat(2).st_nlink == 0:  # Stderr is a file that has been deleted.
+    if os.fstat(2).st_nlink == 0:
+        # Stderr is a file that has been deleted.
         redirect_to_log(file.parent)
     return True
 

@@ -263,7 +263,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
         """Write a master's identity and an empty log. `snapshot` is a restored cluster's initial state."""
         daemon = self.master(master_id)
         members = self.initial_members()
-        if daemon.joins:  # It learns the members from the log.
+        if daemon.joins:
+            # It learns the members from the log.
             members = ()
         init_store(
             str(directory),
@@ -498,7 +499,8 @@ def _reserve_port(host: str, port: int) -> bool:
             probe.listen()
             with socket.create_connection((host, port), _RESERVE_TIMEOUT_S):
                 accepted, _ = probe.accept()
-                accepted.close()  # The side that closes first enters TIME_WAIT.
+                # The side that closes first enters TIME_WAIT.
+                accepted.close()
     return True
 
 

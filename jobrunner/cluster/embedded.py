@@ -59,11 +59,17 @@ _STOP_GRACE_S = 3.0  # Grace period between SIGTERM and SIGKILL.
 _CHECK_INTERVAL_S = 1.0  # Interval for checking that the cluster directory still exists.
 _LISTEN_TIMEOUT_S = 0.5
 _LISTEN_POLL_S = 0.004
-_JOBS_MAX = 100  # A cluster is replaced after this many jobs, because each job leaves records and logs.
+
+# A cluster is replaced after this many jobs, because each job leaves records and logs.
+_JOBS_MAX = 100
+
 # Larger programs spawn the supervisor instead of forking it, because a fork would retain memory that they later free.
 _FORKED_BYTES_MAX = 1 << 30
 _RESTARTS_MAX = 100
-_EARLY_EXITS_MAX = 5  # This many consecutive early exits are a crash loop.
+
+# This many consecutive early exits are a crash loop.
+_EARLY_EXITS_MAX = 5
+
 _EARLY_EXIT_S = 10.0  # An exit within this time of starting is early.
 _RESTART_DELAY_S = 0.2
 _FINAL_STATUSES = (2, 5, 6, 7)  # SpecError, CorruptData, StorageFailed and LogTooNew, which a restart would repeat.
@@ -117,7 +123,8 @@ class EmbeddedCluster:
     def web_ui_line(self) -> str:
         """Return a message that explains how to open the web UI."""
         section = self.settings.cluster
-        if section.tls_ca:  # Browsers have no client certificate.
+        # Browsers have no client certificate.
+        if section.tls_ca:
             return f"web UI: run `jobrunner ui --dir {shlex.quote(str(self.directory))}` on {section.host}"
         return f"web UI: {run_link(self.addresses[0], self.token, 0)}"
 
@@ -418,7 +425,8 @@ class _Supervisor:
         run.lock()
 
         directory = ClusterDir.read(path)
-        settings = directory.settings()  # The children inherit the parsed file.
+        # The children inherit the parsed file.
+        settings = directory.settings()
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
             # Import once for all children. Without these features, a cluster rarely uses HTTP.
             import_http()
@@ -512,7 +520,8 @@ class _Supervisor:
     def _schedule_restart(self, child: _Child, status: int) -> None:
         """Handle the death of a child. `status` is from `waitpid`."""
         child.pid = 0
-        has_exited = os.WIFEXITED(status)  # Otherwise a signal killed it.
+        # Otherwise a signal killed it.
+        has_exited = os.WIFEXITED(status)
         if has_exited and time.monotonic() - child.started < _EARLY_EXIT_S:
             child.early_exits += 1
         else:
@@ -528,7 +537,8 @@ class _Supervisor:
     def _report_crash_loop(self, last: _Child) -> None:
         """Send the name of the last failed child to the command if all workers are in a crash loop."""
         if last.is_worker and all(child.is_crash_looping for child in self._children if child.is_worker):
-            with contextlib.suppress(OSError):  # The command is gone.
+            # The command is gone.
+            with contextlib.suppress(OSError):
                 self._command.sendall(last.name.encode())
 
     def _stop_all(self) -> None:

@@ -34,7 +34,8 @@ class EmbeddedSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_kept(self) -> bool:
-        has_fixed_port = bool(self.settings.web.listen)  # Another program may need the port.
+        # Another program may need the port.
+        has_fixed_port = bool(self.settings.web.listen)
         return self.inherited_state is not None and self.settings.cluster.idle_ms > 0 and not has_fixed_port
 
 
@@ -62,7 +63,8 @@ class ClusterCache:
             self.stop()
             try:
                 timer.start()
-            except RuntimeError:  # The interpreter is exiting.
+            except RuntimeError:
+                # The interpreter is exiting.
                 cluster.stop()
             else:
                 self._idle = _IdleCluster(cluster, spec, timer)
@@ -75,7 +77,8 @@ class ClusterCache:
         if idle is None:
             return None
         idle.timer.cancel()
-        idle.timer.join()  # It may be stopping the cluster.
+        # It may be stopping the cluster.
+        idle.timer.join()
         if idle.spec == spec and idle.cluster.is_reusable:
             return idle.cluster
         idle.cluster.stop()

@@ -66,7 +66,8 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         # Move into place any master directories that an interrupted recovery has left.
         cluster.install_staged()
         for daemon in cluster.file.masters:
-            if not daemon.founded:  # Its data directory has never been created.
+            if not daemon.founded:
+                # Its data directory has never been created.
                 cluster.init_master(daemon.id)
         cluster.write()
 
@@ -217,7 +218,9 @@ def wait_until_ready(cluster: ClusterDir) -> list[JobrunnerError]:
     waiting = _wait_until_ready(cluster, timeout_s)
     if asyncio._get_running_loop() is None:
         return asyncio.run(waiting)
-    with ThreadPoolExecutor(1) as pool:  # This thread already runs a loop, as in a notebook.
+
+    # This thread already runs a loop, as in a notebook.
+    with ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, waiting).result()
 
 
@@ -233,7 +236,8 @@ async def _wait_until_ready(cluster: ClusterDir, timeout_s: float) -> list[Jobru
     deadline = time.monotonic() + timeout_s
     # Keep calls short, because dead daemons are noticed only between requests.
     call_timeout_s = cluster.settings().probe_timeout_s / 3
-    missing: list[str] | None = None  # None while there is no leader.
+    # None while there is no leader.
+    missing: list[str] | None = None
 
     try:
         while time.monotonic() < deadline:
@@ -250,7 +254,8 @@ async def _wait_until_ready(cluster: ClusterDir, timeout_s: float) -> list[Jobru
 
             missing = _describe_unjoined(cluster, info)
             if not missing:
-                return _check_startup(cluster)  # A daemon may have exited during the request.
+                # A daemon may have exited during the request.
+                return _check_startup(cluster)
             await asyncio.sleep(_POLL_S)
     finally:
         await masters.close()
@@ -325,7 +330,8 @@ def _last_message(log: Path) -> str:
     for line in reversed(lines[-50:]):
         _, level, record = line.partition(" CRITICAL ")
         if level:
-            _, _, message = record.partition(": ")  # It follows the logger's name.
+            # It follows the logger's name.
+            _, _, message = record.partition(": ")
             return message
     return lines[-1]
 

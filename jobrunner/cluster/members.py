@@ -202,7 +202,8 @@ def _master_to_add(cluster: ClusterDir, members: list[MasterMember], master_id: 
         voter_ids = {member.id for member in members if member.votes}
         for entry in cluster.file.masters:
             is_unfinished = entry.joins and not _is_voter(entry, members)  # `joins`: added to a running group.
-            if is_unfinished and entry.id not in voter_ids:  # Otherwise it replaces a lost voter.
+            # Otherwise it replaces a lost voter.
+            if is_unfinished and entry.id not in voter_ids:
                 return entry
         return add_master_entry(cluster, _free_master_id(cluster, members))
     if master_id < 0:

@@ -20,7 +20,8 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
-_PACKAGE_SUFFIXES = ("-info", ".pth", ".egg-link")  # Installing a package creates a file or directory with such a name.
+# Installing a package creates a file or directory with such a name.
+_PACKAGE_SUFFIXES = ("-info", ".pth", ".egg-link")
 
 
 class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +36,8 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def read(cls) -> "InheritedState":
         directory = None
-        with contextlib.suppress(OSError):  # The working directory has been deleted.
+        # The working directory has been deleted.
+        with contextlib.suppress(OSError):
             directory = os.getcwd(), os.stat(".").st_ino
         return cls(
             environment=dict(os.environ),

@@ -250,7 +250,8 @@ def _examine_master(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
         try:
             command = decode_entry(data).command
         except LogTooNew:
-            return  # `_replay` raises this error if the entry is used.
+            # `_replay` raises this error if the entry is used.
+            return
         except msgspec.MsgspecError as error:
             raise CorruptData(f"{path} has an entry that cannot be read: {error}") from None
         if isinstance(command, StopMaster):
@@ -264,7 +265,8 @@ def _examine_master(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
         if not log.voters:
             raise CorruptData(f"{path} is empty: this master was joining the group and had not received the log yet")
     except SpecError:
-        raise  # The directory is in use by another process.
+        # The directory is in use by another process.
+        raise
     except JobrunnerError as error:
         return SurvivingMaster(master_id, path, None, str(error))
     for stop in stops:

@@ -41,7 +41,10 @@ from jobrunner.support.system.portability import process_alive
 _PREFIX = "jobrunner-"
 _RESULT_PREFIX = f"{_PREFIX}result-"
 _MARKER = "temporary"
-_EXIT_TIMEOUT_S = 10.0  # A killed run's processes briefly outlive the command.
+
+# A killed run's processes briefly outlive the command.
+_EXIT_TIMEOUT_S = 10.0
+
 _POLL_S = 0.05
 # How long to keep the record of a killed job on an object store, so that a later run to the same output can clean up.
 _RECORD_KEPT_S = 30 * 86_400
@@ -207,7 +210,8 @@ def _lock_if_abandoned(descriptor: int) -> bool:
 def _discard_staged(job: RunJob) -> None:
     from jobrunner.commit.registry import committer_at
 
-    with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output will report the files.
+    # The next run to this output will report the files.
+    with contextlib.suppress(JobrunnerError, OSError):
         committer_at(job.output).open_location(job.output).discard(job.job)
 
 

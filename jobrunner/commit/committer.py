@@ -26,7 +26,8 @@ from jobrunner.support.spec.job_key import is_same_key, text_of
 from jobrunner.support.spec.plan_values import CommitPlan, FileMode, OutputTarget, PlannedFormat
 from jobrunner.support.spelling import option
 
-if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+# Workers run only a job's steps, so validation and maintenance are imported on demand.
+if TYPE_CHECKING:
     import pyarrow as pa
 
     from jobrunner.commit.reader import VerifyReport

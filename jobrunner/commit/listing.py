@@ -17,7 +17,8 @@ from jobrunner.protocol.worker import Winner
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData
 
-LISTING = "_files.jr"  # In the attempt's directory. Staged files cannot collide with it: they have a part number.
+# In the attempt's directory. Staged files cannot collide with it: they have a part number.
+LISTING = "_files.jr"
 
 _decoder = msgspec.json.Decoder(list[OutputFile])
 

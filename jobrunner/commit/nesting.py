@@ -16,7 +16,9 @@ from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 
-_IGNORED_ERRORS = (*NOT_FOUND_ERRORS, IsADirectoryError, PermissionError, CorruptData)  # Ancestors may be unreadable.
+# Ancestors may be unreadable.
+_IGNORED_ERRORS = (*NOT_FOUND_ERRORS, IsADirectoryError, PermissionError, CorruptData)
+
 _TABLE_FIX = 'write to the table itself, for example with {}(mode="append"), or choose a directory outside it'
 
 
@@ -41,7 +43,8 @@ def _describe_output(url: str) -> str:
 
 
 def _describe_table(url: str, child: str) -> str:
-    if not is_hidden(child) and list_names(f"{url}/_delta_log"):  # A vacuum skips hidden directories.
+    # A vacuum skips hidden directories.
+    if not is_hidden(child) and list_names(f"{url}/_delta_log"):
         return f"a Delta table; {_TABLE_FIX.format('Delta')}"
     # An unrelated directory named metadata may be large, so list it only if `child` looks like table data.
     is_data = child == "data" or "=" in child

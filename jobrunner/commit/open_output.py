@@ -63,7 +63,8 @@ def configured_storage() -> StorageOptions:
     if current_storage() is not DEFAULT_STORAGE:
         return current_storage()
 
-    from jobrunner.support.settings.loader import checked_settings  # Lazy: workers do not need it.
+    # Lazy: workers do not need it.
+    from jobrunner.support.settings.loader import checked_settings
 
     return StorageOptions(checked_settings(configured_options().get("settings")).storage)
 

@@ -528,7 +528,8 @@ def _visible_names(path: str, directories: Container[str] = (), prefix: str = ""
     """Yield the entries below `prefix` in an output that are not hidden. Descend into the `directories`."""
     for name in _names_in(f"{path}/{prefix}".removesuffix("/")):
         if prefix + name in directories:
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # Its parts are reported as missing.
+            # Its parts are reported as missing.
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 yield from _visible_names(path, directories, f"{prefix}{name}/")
         elif not name.startswith(("_", ".")):
             yield prefix + name

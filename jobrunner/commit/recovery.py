@@ -75,7 +75,8 @@ class ManifestLocation(OutputLocation, Protocol):
 
 def refuse_if_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> RecoveryResult | None:
     """Return a REFUSED result if publishing `record` would replace the output of a newer job, or else None."""
-    is_newer = current is not None and current > record.job  # Generated job ids sort by time.
+    # Generated job ids sort by time.
+    is_newer = current is not None and current > record.job
     if record.mode == "error" or not is_newer:
         return None
     reason = f"{shown_url(output)} is the output of {current}, which is newer"

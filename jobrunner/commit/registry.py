@@ -9,9 +9,14 @@ from jobrunner.data.storage.urls import refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
 
-BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")  # A URL's default is the first that supports it.
-TABLE = "table"  # For table formats, such as Delta. The format's sink selects it.
-DATABASE = "database"  # For PostgreSQL and SQLite. The sink selects it too.
+# A URL's default is the first that supports it.
+BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")
+
+# For table formats, such as Delta. The format's sink selects it.
+TABLE = "table"
+
+# For PostgreSQL and SQLite. The sink selects it too.
+DATABASE = "database"
 
 # The module and class of each committer that is imported on demand. Local outputs need none of them.
 _ON_DEMAND = {

@@ -14,7 +14,10 @@ _SINGLE_VALUED = (
     "fs", "dfs", "inputreader",
 )  # fmt: skip
 _REPEATABLE = ("D", "jobconf", "conf", "additionalconfspec", "cmdenv", "files", "archives")
-_MULTI_VALUED = ("input", "file", "cacheFile", "cacheArchive")  # These take any number of values.
+
+# These take any number of values.
+_MULTI_VALUED = ("input", "file", "cacheFile", "cacheArchive")
+
 IGNORED = ("libjars", "jt", "mapdebug", "reducedebug", "tokenCacheFile")
 IGNORED_FLAGS = ("lazyOutput", "background", "verbose", "debug")
 _OPTIONS = (*_SINGLE_VALUED, *_REPEATABLE, *_MULTI_VALUED, *IGNORED, *IGNORED_FLAGS)

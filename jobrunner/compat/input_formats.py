@@ -46,7 +46,9 @@ if TYPE_CHECKING:
 _LF = ord("\n")
 _CR = ord("\r")
 _SCAN_BYTES = 1 << 20
-_REMAINDER_SHARE_MAX = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
+
+# A remainder of up to this share of the split size does not get a split of its own.
+_REMAINDER_SHARE_MAX = 0.1
 
 
 def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Sequence[int]:
@@ -256,7 +258,8 @@ class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
     head_bytes = 0
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        return set()  # The indices of the files that cannot be split.
+        # The indices of the files that cannot be split.
+        return set()
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[pa.RecordBatch]:
         return ()

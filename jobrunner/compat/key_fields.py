@@ -89,7 +89,8 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
     return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)
 
 
-@stage_function(takes="batches", gives="records")  # It partitions whole columns of keys at once.
+# It partitions whole columns of keys at once.
+@stage_function(takes="batches", gives="records")
 class KeyPartitioner(msgspec.Struct, frozen=True):
     """The order of keys and their assignment to reducers. An instance is the partition function of its step.
 
@@ -205,7 +206,8 @@ def _encode_numbers(strings: pa.Array) -> pa.Array:
     """Encode the decimal number at the start of each row in numeric order. Other rows are treated as 0."""
     sign, whole, fraction = pc.extract_regex(strings, _NUMBER).flatten()
     digits = _lengths(whole)
-    is_negative = (_lengths(sign) > 0) & (digits + _lengths(fraction) > 0)  # Minus zero is zero.
+    # Minus zero is zero.
+    is_negative = (_lengths(sign) > 0) & (digits + _lengths(fraction) > 0)
     magnitudes = joined(b"\xff", numbers_as_bytes(digits.astype(">u4")), whole, fraction, b"\0")
     return _inverted(magnitudes, is_negative)
 

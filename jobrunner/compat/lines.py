@@ -23,7 +23,8 @@ BLOCK_BYTES = 1 << 20
 # Separates key and value where no program sees them. No key contains it, because Hadoop treats it as a line end.
 INTERNAL_SEPARATOR = b"\r"
 
-_RUN_LINES = 256  # `runs_of` splits longer groups, so that a slow consumer can report progress in between.
+# `runs_of` splits longer groups, so that a slow consumer can report progress in between.
+_RUN_LINES = 256
 
 
 class CombinedBlock(bytes):

@@ -25,8 +25,12 @@ from jobrunner.engine.shuffle.map_side.buffer import KeyBuffer
 
 Groups = Iterator[tuple[str, list[int]]]
 
-_BATCH_PAIRS = 1 << 10  # Sizes are estimated after this many pairs.
-_COLUMN_BYTES = 1 << 19  # Keys are counted in columns that fit in the CPU cache.
+# Sizes are estimated after this many pairs.
+_BATCH_PAIRS = 1 << 10
+
+# Keys are counted in columns that fit in the CPU cache.
+_COLUMN_BYTES = 1 << 19
+
 _DECODED_ROWS = 1 << 12
 _GROUP_BYTES = 200  # The estimated memory of a group, without its values.
 _VALUE_BYTES = 12  # The estimated memory of a value in a group.
@@ -91,7 +95,8 @@ class Grouper:
     def _read_ones(self) -> list[str]:
         keys: list[str] = []
         integer_one = 1
-        type_ = type  # Locals are faster than built-ins.
+        # Locals are faster than built-ins.
+        type_ = type
         str_ = str
         for key, value in islice(self.rest, _BATCH_PAIRS):
             if value is not integer_one or type_(key) is not str_:

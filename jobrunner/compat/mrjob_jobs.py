@@ -48,8 +48,12 @@ _SEPARATORS = (
     "stream.reduce.output.field.separator",
     "mapreduce.output.textoutputformat.separator",
 )
-_KEY_PROPERTY = re.compile(r"^stream\.|comparator")  # These can redefine the key or its order.
-_ALL_FIELDS = str(1 << 30)  # With this many key fields, the whole line is the key, so values are sorted too.
+
+# These can redefine the key or its order.
+_KEY_PROPERTY = re.compile(r"^stream\.|comparator")
+
+# With this many key fields, the whole line is the key, so values are sorted too.
+_ALL_FIELDS = str(1 << 30)
 
 
 class _OptionsRunner(MRJobRunner):  # type: ignore[misc]
@@ -67,7 +71,8 @@ class _OptionsRunner(MRJobRunner):  # type: ignore[misc]
         return None
 
     def _dir_archive_path(self, path: str) -> str:
-        return path  # Directories ship as they are.
+        # Directories ship as they are.
+        return path
 
     def _sort_values_jobconf(self) -> dict[str, str]:
         return {}
@@ -195,7 +200,8 @@ class _StepTranslator:
         code = compile(script.source, script.path, "exec", dont_inherit=True)
         for module in find_modules([], nested_code(code), []).local:
             name = module.name.replace(".", "/")
-            if module.search is None:  # It is not a package.
+            if module.search is None:
+                # It is not a package.
                 name += ".py"
             else:
                 name += "/__init__.py"

@@ -44,7 +44,10 @@ Write = Callable[[object, object], bytes]
 Item = TypeVar("Item")
 
 _NO_KEY = object()
-_DECODED_BYTES = 1 << 16  # Lines are decoded in blocks that fit in the CPU cache.
+
+# Lines are decoded in blocks that fit in the CPU cache.
+_DECODED_BYTES = 1 << 16
+
 _PAIRS_MAX = 1 << 14  # The maximum number of pairs in one block of output.
 _KEYED_READS = (protocols._KeyCachingProtocol.read, protocols.TextProtocol.read, protocols.BytesProtocol.read)
 _DECOMPRESSORS: dict[str, Callable[[BinaryIO], io.BufferedIOBase]] = {".gz": gzip.open, ".bz2": bz2.open}
@@ -186,7 +189,8 @@ class StepFunction(msgspec.Struct, frozen=True):
         if "mrjob" in workspace.loaded:
             with _patched(sys, argv=[sys.argv[0], *arguments]):
                 return workspace.loaded["mrjob"]()
-        workspace.callback(os.environ.update, dict(os.environ))  # Callbacks run in reverse order.
+        # Callbacks run in reverse order.
+        workspace.callback(os.environ.update, dict(os.environ))
         workspace.callback(os.environ.clear)
         os.environ.update(workspace.environment)
         workspace.enter_context(contextlib.chdir(workspace.directory))
@@ -267,7 +271,8 @@ class _FunctionRun:
 
     def _pairs_of(self, block: bytes) -> Iterator[Pair]:
         if self._reads_text:
-            with contextlib.suppress(UnicodeDecodeError):  # The protocol reads such lines as Latin-1.
+            # The protocol reads such lines as Latin-1.
+            with contextlib.suppress(UnicodeDecodeError):
                 return zip(repeat(None), block.decode().split("\n")[:-1])
 
         # map() would hide a StopIteration in _read.
@@ -318,7 +323,8 @@ class _FunctionRun:
         write = self._write
         count = 1
         key: object = None
-        while key is not _NO_KEY:  # It stays _NO_KEY if there are no more pairs.
+        # It stays _NO_KEY if there are no more pairs.
+        while key is not _NO_KEY:
             key = _NO_KEY
             with self.redirected():
                 for key, value in islice(pairs, count):

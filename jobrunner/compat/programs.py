@@ -25,10 +25,18 @@ from jobrunner.support.errors import TaskError
 from jobrunner.support.system import portability
 
 _READ_BYTES = 1 << 20
-_BYTES_PER_S = 300e6  # `_ProgramRun._let_pipes_fill` sleeps as long as a pipe takes to fill at this speed.
+
+# `_ProgramRun._let_pipes_fill` sleeps as long as a pipe takes to fill at this speed.
+_BYTES_PER_S = 300e6
+
 _POLL_S = 0.1
-_CHILD_GRACE_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
-_DRAIN_CHECKS = 4  # This many rounds of reading empty the pipes of a program that has exited.
+
+# How long children may outlive a program. A shell does not wait for `>(command)`.
+_CHILD_GRACE_S = 5.0
+
+# This many rounds of reading empty the pipes of a program that has exited.
+_DRAIN_CHECKS = 4
+
 _WORD = re.compile(r"""'([^']*)'?|"([^"]*)"?|([^ '"]+)""")
 
 

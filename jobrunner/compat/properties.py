@@ -75,7 +75,9 @@ _AFFECTS_RESULT = re.compile(
 _HADOOP_PROPERTY = re.compile(r"(mapred|mapreduce|stream|dfs|fs|io|ipc|yarn|hadoop|map\.output|num\.key)\..*")
 _REFERENCE = re.compile(r"\$\{([^}$ ]+)\}")
 _NESTING_MAX = 20  # The maximum depth of ${...} references, as in Hadoop.
-_RUNTIME_VALUE = re.compile(r"(env|user|java|os)\..*")  # Hadoop takes these from the task's environment and JVM.
+
+# Hadoop takes these from the task's environment and JVM.
+_RUNTIME_VALUE = re.compile(r"(env|user|java|os)\..*")
 
 
 def environment_of(properties: dict[str, str]) -> dict[str, str]:

@@ -26,7 +26,10 @@ from jobrunner.support.errors import SpecError
 _NEVER_MS = 1 << 40
 _TIMEOUT_MS_MIN = 100
 _HADOOP_CLASS = re.compile(r"(?:org\.apache\.hadoop\.(?:[a-z]+\.)+)?([A-Z][\w$]*)")
-_OUTPUT_CODECS = {name: kind for name, kind in CODECS.items() if name != "Lz4Codec"}  # LZ4 is supported only as input.
+
+# LZ4 is supported only as input.
+_OUTPUT_CODECS = {name: kind for name, kind in CODECS.items() if name != "Lz4Codec"}
+
 _COMPRESS = "mapreduce.output.fileoutputformat.compress"
 INPUT_FORMATS = (
     "TextInputFormat", "KeyValueTextInputFormat", "NLineInputFormat", "CombineTextInputFormat",
@@ -221,7 +224,8 @@ class SideFiles(contextlib.ExitStack):
             raise SpecError(f"{option} names the file {url!r}, which does not exist")
         path = os.path.abspath(path)
         paths_by_name = self.files
-        if is_archive and os.path.isfile(path):  # A directory ships as it is.
+        # A directory ships as it is.
+        if is_archive and os.path.isfile(path):
             paths_by_name = self.archives
         if not os.path.samefile(paths_by_name.setdefault(name, path), path):
             raise SpecError(f"{option} ships two files named {name!r}; rename one of them with PATH#NAME")
@@ -272,7 +276,8 @@ def build_job(
         name=name,
         files=[f"{path}#{shown}" for shown, path in files.files.items()],
         archives=[f"{path}#{shown}" for shown, path in files.archives.items()],
-        module="",  # No module of the user's has defined this job.
+        # No module of the user's has defined this job.
+        module="",
     )
     return job, ignored
 

@@ -88,7 +88,8 @@ def _read_configuration(path: str) -> list[tuple[str, str]]:
 def _add_files(line: CommandLine, files: SideFiles) -> None:
     for option in ("file", "files", "cacheFile", "archives", "cacheArchive"):
         entries = line.all(option)
-        if option != "file":  # The others take comma-separated lists.
+        # The others take comma-separated lists.
+        if option != "file":
             entries = [entry for value in entries for entry in value.split(",") if entry]
         for entry in entries:
             url = entry
@@ -102,7 +103,8 @@ def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
     properties = step.properties
     mapper = step.mapper
     kind = choose_class("-inputformat", line.value("inputformat"), steps.INPUT_FORMATS)
-    if mapper.is_text:  # The mapper is a program, not an emulated Java class.
+    if mapper.is_text:
+        # The mapper is a program, not an emulated Java class.
         return steps.input_format(kind, properties, separator=steps.mapper_separator(kind, properties))
     has_text_keys = kind in ("KeyValueTextInputFormat", "SequenceFileAsTextInputFormat")
     if kind == "SequenceFileInputFormat" or (step.reducer and not (has_text_keys or mapper.filters)):
@@ -110,7 +112,9 @@ def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
         raise SpecError(f"without a -mapper program, the keys would be those of {kind}, which are not text; {fix}")
     if "textinputformat.record.delimiter" in properties.values:
         raise SpecError("textinputformat.record.delimiter can be used only with a -mapper program")
-    if mapper.filters and kind == "TextInputFormat":  # The mapper ignores the key.
+
+    # The mapper ignores the key.
+    if mapper.filters and kind == "TextInputFormat":
         return steps.input_format(kind, properties, separator=None)
     return steps.input_format(kind, properties, separator=INTERNAL_SEPARATOR)
 

@@ -33,7 +33,8 @@ from jobrunner.compat.workspace import Filter, TaskSetup, Workspace
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.engine.functions.traits import stage_function
 
-_CHUNK_BYTES = 1 << 25  # Map output is grouped and combined in chunks of this size.
+# Map output is grouped and combined in chunks of this size.
+_CHUNK_BYTES = 1 << 25
 
 
 def _pairs(keys: pa.Array, values: pa.Array) -> pa.RecordBatch:
@@ -109,7 +110,8 @@ class CombinerFilter(msgspec.Struct, frozen=True):
                 yield from self._combine(run, workspace)
 
     def _combine(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        from jobrunner.engine.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
+        # Submitters do not import pyarrow.
+        from jobrunner.engine.shuffle.kernels.sorting import sort_order
 
         for chunk in _chunks(blocks, workspace):
             keys, values = self.shuffle.group(chunk)
@@ -174,7 +176,8 @@ class Pipeline(msgspec.Struct, frozen=True):
         if self.is_reduce:
             blocks = chain.from_iterable(map(_expand_values, columns))
             first = next(blocks, None)
-            if first is None:  # Hadoop discards what a reducer prints without input.
+            # Hadoop discards what a reducer prints without input.
+            if first is None:
                 return
             blocks = chain([first], blocks)
         else:

@@ -18,8 +18,12 @@ from jobrunner.protocol.values import TaskKind
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.plan_values import InputFile
 
-_TAIL_CHARS = 1_500  # How much of the end of stderr is kept for a failure message.
-_LINE_BYTES_MAX = 1 << 16  # A longer line on stderr is logged in parts.
+# How much of the end of stderr is kept for a failure message.
+_TAIL_CHARS = 1_500
+
+# A longer line on stderr is logged in parts.
+_LINE_BYTES_MAX = 1 << 16
+
 _COUNTER = re.compile(r"counter:([^,]*),([^,]*),([+-]?\d+)\s*", re.ASCII)
 
 

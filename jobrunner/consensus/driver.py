@@ -220,9 +220,14 @@ def _fail(futures: "Iterable[asyncio.Future[Any]]", reason: JobrunnerError) -> N
 
 logger = logging.getLogger(__name__)
 
-APPLY_SECONDS_MAX = 0.002  # Yield to the event loop after applying for this long.
+# Yield to the event loop after applying for this long.
+APPLY_SECONDS_MAX = 0.002
+
 APPLY_BYTES_MAX = 262_144
-ITERATIONS_BEFORE_TICK = 3  # Loop iterations from a readable socket to a processed message, plus one.
+
+# Loop iterations from a readable socket to a processed message, plus one.
+ITERATIONS_BEFORE_TICK = 3
+
 STOP_SECONDS_MAX = 5.0
 
 
@@ -505,7 +510,9 @@ class Driver:
         """Save first, because the leader is waiting for the save and no client is waiting for this member."""
         if ready.save is not None:
             self._save(ready.save, ready.after_persist, apply_follows=True)
-        if self._running:  # The save may have failed.
+
+        # The save may have failed.
+        if self._running:
             self._apply()
 
     def _apply(self) -> bool:
@@ -564,7 +571,8 @@ class Driver:
         settings = self._settings
         previous = self._engine.snapshot
         bytes_min = settings.snapshot_bytes
-        if previous:  # Snapshot a large state less often.
+        # Snapshot a large state less often.
+        if previous:
             bytes_min = max(bytes_min, previous.size // 2)
         if self._applied_bytes < bytes_min and self._applied_entries < settings.snapshot_entries:
             return

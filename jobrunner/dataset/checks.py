@@ -19,7 +19,8 @@ from jobrunner.support.error_text import counted
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.file_counts import ROWS_TO_WRITE
 
-Finding = tuple[str, int, list[str]]  # The check's name, the number of offending rows in one task, and examples.
+# The check's name, the number of offending rows in one task, and examples.
+Finding = tuple[str, int, list[str]]
 
 _SHOWN_ROWS = 3
 

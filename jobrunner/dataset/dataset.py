@@ -651,7 +651,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if str(right) != str(left):
             keys += f", right_on={right}"
         call = call_site("join", "how='cross'" if is_cross else f"{keys}, how={how!r}")
-        if left.function is None and right.function is None:  # Treat the keys "id" and ["id"] as equivalent.
+        # Treat the keys "id" and ["id"] as equivalent.
+        if left.function is None and right.function is None:
             left = replace(left, is_tuple=len(left.fields) > 1)
             right = replace(right, is_tuple=len(right.fields) > 1)
         spec = JoinSpec(

@@ -20,7 +20,10 @@ from jobrunner.data.columns.types import ColumnTypeError
 
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40
-_DEFAULT_SIZE = (120, 24)  # The columns and lines to assume if the output is not a terminal.
+
+# The columns and lines to assume if the output is not a terminal.
+_DEFAULT_SIZE = (120, 24)
+
 _ELLIPSIS = "..."
 
 
@@ -47,7 +50,8 @@ def shown_column(values: Sequence[object]) -> pa.Array:
     """Convert any Python values to a column for `format_table`."""
     try:
         return column_of(values)
-    except ColumnTypeError:  # The values have several types.
+    except ColumnTypeError:
+        # The values have several types.
         return column_of(list(map(repr, values)))
 
 

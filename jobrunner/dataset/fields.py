@@ -56,7 +56,8 @@ class FieldReader:
         # Call `field` once, because it reports whether the field exists.
         if name in self.unseen:
             self.field(next((record for record in records if name in record), records[0]), name)
-        return list(map(dict.get, records, repeat(sys.intern(str(name)))))  # Interned strings compare fastest.
+        # Interned strings compare fastest.
+        return list(map(dict.get, records, repeat(sys.intern(str(name)))))
 
     def field(self, record: Any, name: str) -> object:
         """Return a field, or None if the row lacks it. Raises Fatal for a record that is not a row."""

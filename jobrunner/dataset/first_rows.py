@@ -32,9 +32,15 @@ _FORMAT_BY_EXTENSION = {
     ".feather": "arrow", ".ipc": "arrow", ".orc": "orc", ".avro": "avro", ".csv": "csv", ".tsv": "csv",
     ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl", ".warc": "warc", ".seq": "sequence",
 }  # fmt: skip
-_TYPED_FORMATS = ("parquet", "arrow")  # Their files provide the column types. For other outputs, the manifest does.
-_FILES_EXAMINED = 20  # The number of file names that are searched for a known extension.
-_ROWS_EXAMINED = 1_000  # The number of further rows that are searched for the type of a column that has only None.
+
+# Their files provide the column types. For other outputs, the manifest does.
+_TYPED_FORMATS = ("parquet", "arrow")
+
+# The number of file names that are searched for a known extension.
+_FILES_EXAMINED = 20
+
+# The number of further rows that are searched for the type of a column that has only None.
+_ROWS_EXAMINED = 1_000
 
 
 def first_rows(url: str, count: int, *, format: str | None, settings: Settings) -> pa.Table:
@@ -50,7 +56,8 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             format = _detect_format(url) if output is None else _format_name(output)
         resolved_format = input_format(format)
         scan = open_scan(Input(url, resolved_format), settings)
-        if scan is None:  # The format has no known columns.
+        if scan is None:
+            # The format has no known columns.
             return _table_of_records(_records(url, resolved_format, settings), count, is_pair=False)
         batches = scan.narrow(scan.schema.names, []).read()  # All columns, and no filter.
         return pa.Table.from_batches(HeadRows(count).run(batches), scan.schema)

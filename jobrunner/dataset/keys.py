@@ -86,7 +86,9 @@ def _map_tuple(convert: Callable[[object], object], value: tuple[object, ...]) -
 # --- the order of sort() ---------------------------------------------------------------------------------------------
 
 _INVERT_BITS = bytes(range(255, -1, -1))
-_NONE_KEY = b"\xfe"  # Sorts after every type tag of engine/functions/keys.py, whether or not its bits are flipped.
+
+# Sorts after every type tag of engine/functions/keys.py, whether or not its bits are flipped.
+_NONE_KEY = b"\xfe"
 
 
 def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
@@ -103,8 +105,10 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
         if isinstance(key, tuple):
             body = b"".join([encode(element, is_descending) for element in key])
             if is_descending:
-                return b"\xf4%b\xff" % body  # The same delimiters as below, with their bits flipped.
-            return b"\x0b%b\x00" % body  # The type tag of a tuple, its elements, and a terminator.
+                # The same delimiters as below, with their bits flipped.
+                return b"\xf4%b\xff" % body
+            # The type tag of a tuple, its elements, and a terminator.
+            return b"\x0b%b\x00" % body
         data = encode_key(key, True) + b"\x00"
         if is_descending:
             return data.translate(_INVERT_BITS)

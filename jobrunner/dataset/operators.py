@@ -56,13 +56,22 @@ if TYPE_CHECKING:
     from jobrunner.engine.runtime.record_errors import ErrorGuard
 
 Pair = tuple[object, object]
-Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
+
+# A key and its values, whose types depend on the operator before the shuffle.
+Group = tuple[Any, Iterator[Any]]
 
 _BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
 _BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
-_SIZE_SAMPLE_INTERVAL = 16  # The size is estimated from one record in this many.
-_LIST_ROWS = 1_024  # The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
-_POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
+
+# The size is estimated from one record in this many.
+_SIZE_SAMPLE_INTERVAL = 16
+
+# The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
+_LIST_ROWS = 1_024
+
+# Branch, task, and a number within the task. It sorts in the order of the dataset.
+_POSITION = struct.Struct(">HIQ")
+
 _ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
 
@@ -413,7 +422,8 @@ class Apply(Operator, frozen=True):
         return self._guard(function).run(function, calls, apply, items)
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
-        from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+        # Lazy: asyncio is slow to import.
+        from jobrunner.engine.runtime.async_calls import AsyncCalls
 
         takes_batches = self.takes == "batches"
         copy = value_types.unchanged if takes_batches else object_reuse.copy_if_mutable

@@ -35,12 +35,18 @@ from jobrunner.support.system.imports import pa
 
 T = TypeVar("T")
 Field = str | Expression | None  # None stands for the whole record.
-Directions = bool | tuple[bool, ...]  # Whether a sort is descending, for all fields of its key or for each.
+
+# Whether a sort is descending, for all fields of its key or for each.
+Directions = bool | tuple[bool, ...]
+
 How = Literal["inner", "left", "outer", "semi", "anti"]
 JoinStrategy = Literal["shuffle", "broadcast left", "broadcast right"]
 
 HIDDEN_PREFIX = "__jobrunner_"  # The prefix of the columns that the planner adds.
-TOP_RECORDS_MAX = 10_000  # The largest limit for which sort().limit() runs as a top-N in each task.
+
+# The largest limit for which sort().limit() runs as a top-N in each task.
+TOP_RECORDS_MAX = 10_000
+
 _NOT_USER_CODE = ("jobrunner.", "contextlib")  # Some of our functions are decorated with context managers.
 
 

@@ -288,7 +288,8 @@ class Runs:
             yield result
 
     def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
-        if result.status.stages:  # Otherwise there was nothing to run.
+        # Otherwise there was nothing to run.
+        if result.status.stages:
             self._last_run = compiled, result
 
     def explain(self) -> str:
@@ -427,7 +428,8 @@ def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
     register_classes(snapshot_of(graph_of(job)).classes)
     order_classes(tuple(order), memo_size)
-    sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # Workers import `__main__` under this alias.
+    # Workers import `__main__` under this alias.
+    sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])
     return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
 
 

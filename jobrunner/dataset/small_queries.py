@@ -28,18 +28,31 @@ from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 
-SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that a cluster takes to start.
+# One CPU processes this much in about the time that a cluster takes to start.
+SMALL_BYTES_MAX = 32 << 20
+
 _TOO_LARGE_BYTES = SMALL_BYTES_MAX + 1
-_FILE_OPEN_BYTES = 8 << 10  # Opening a file takes about as long as processing this many bytes.
-_OBJECT_OPEN_BYTES = 32 << 10  # The same for an object store, whose requests take more CPU time and hold the GIL.
+
+# Opening a file takes about as long as processing this many bytes.
+_FILE_OPEN_BYTES = 8 << 10
+
+# The same for an object store, whose requests take more CPU time and hold the GIL.
+_OBJECT_OPEN_BYTES = 32 << 10
+
 _COMPRESSION_RATIO = 4  # The assumed factor by which a compressed file expands.
-_TABLE_SPEEDUP = 12  # Columnar data is faster to process, so its size is divided by this factor.
-_ROW_BYTES = 4  # Each row counts as at least this many bytes, however well it is compressed.
+
+# Columnar data is faster to process, so its size is divided by this factor.
+_TABLE_SPEEDUP = 12
+
+# Each row counts as at least this many bytes, however well it is compressed.
+_ROW_BYTES = 4
+
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name", "progress"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
 
-@planning_lock()  # Wait for inline tasks in other threads, which also set the variable IN_TASK.
+# Wait for inline tasks in other threads, which also set the variable IN_TASK.
+@planning_lock()
 def needs_cluster(root: Node, options: CollectOptions) -> bool:
     """Return whether a query's options, functions or sources prevent running it as a small query. Raises SpecError."""
     option_names = {name for name, value in options.items() if value is not None}
@@ -61,7 +74,8 @@ def looks_large(reads: Iterable[ReadNode]) -> bool:
         if isinstance(node.source.format, Items) and len(node.source.format.items) > RECORDS_MAX:
             return True
         for path in _local_paths(node):
-            with suppress(OSError):  # Planning reports the error later.
+            # Planning reports the error later.
+            with suppress(OSError):
                 size += _FILE_OPEN_BYTES + os.path.getsize(path)
             if size > SMALL_BYTES_MAX:
                 return True

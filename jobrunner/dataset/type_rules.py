@@ -30,7 +30,8 @@ from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.engine.functions import reducers
 from jobrunner.support.errors import SpecError
 
-_EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
+# Integers up to this width are exact as float64.
+_EXACT_FLOAT_BITS = 32
 
 
 def type_of(field: object, schema: RowSchema) -> pa.DataType | None:

@@ -14,7 +14,8 @@ from jobrunner.support.settings.structs import ClusterSection, Settings
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ConsensusInfo
 
-_CHUNKS_PER_SEGMENT = 16  # A snapshot chunk is at most 1/16 of a log segment, so small segments give small chunks.
+# A snapshot chunk is at most 1/16 of a log segment, so small segments give small chunks.
+_CHUNKS_PER_SEGMENT = 16
 
 
 class MasterConfig(msgspec.Struct, frozen=True):

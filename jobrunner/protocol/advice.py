@@ -15,16 +15,31 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.error_text import counted
 from jobrunner.support.spec.notes import FALLBACK_ROLE, INSTALL_PHASE
 
-LONG_MS = 5_000  # Jobs, tasks and pauses shorter than this get no advice.
+# Jobs, tasks and pauses shorter than this get no advice.
+LONG_MS = 5_000
+
 _SHOWN_MAX = 3
-_WEIGHT_MIN = 0.05  # Fixing a smaller problem would not be noticeable.
+
+# Fixing a smaller problem would not be noticeable.
+_WEIGHT_MIN = 0.05
+
 _FUNCTION_S_MIN = 0.5
-_COMPILE_S = 20  # A function that imports newly installed packages may spend this long compiling them.
-SKEW_FACTOR = 3  # A partition is large if it has this multiple of the median size.
-_COMPARED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
+
+# A function that imports newly installed packages may spend this long compiling them.
+_COMPILE_S = 20
+
+# A partition is large if it has this multiple of the median size.
+SKEW_FACTOR = 3
+
+# A worker is compared with others once it has finished this many tasks of a stage.
+_COMPARED_TASKS_MIN = 5
+
 _MANY_TASKS = 1_000
 _TINY_TASK_MS = 100
-_SKEWED_STAGE_SHARE_MIN = 0.2  # Skew is reported only if the stage takes this share of all task time.
+
+# Skew is reported only if the stage takes this share of all task time.
+_SKEWED_STAGE_SHARE_MIN = 0.2
+
 _FETCH_SHARE_MAX = 0.15
 
 
@@ -233,7 +248,8 @@ def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if _is_resumed(status):
         return None
 
-    ms_per_kib: dict[str, dict[int, list[float]]] = {}  # One value for each task, by stage and worker.
+    # One value for each task, by stage and worker.
+    ms_per_kib: dict[str, dict[int, list[float]]] = {}
     for run in timeline.runs:
         if run.is_done:
             ms_per_kib.setdefault(run.stage, {}).setdefault(run.worker, []).append(run.ran_ms / max(1, run.read_kib))

@@ -43,7 +43,9 @@ from jobrunner.support.ids import StageName
 # Limits per stage. At twice these counts, `add` drops the smallest entries. Until then, report order has no effect.
 _TRACKED_PARTITIONS_MAX = 16_384
 _TRACKED_KEYS_MAX = 64
-_PARTITIONS_KEPT = 256  # Kept after the slices are chosen, so that the largest tasks can start first.
+
+# Kept after the slices are chosen, so that the largest tasks can start first.
+_PARTITIONS_KEPT = 256
 
 
 class Slice(Value, frozen=True, array_like=True):
@@ -142,7 +144,8 @@ class PartitionSizes(msgspec.Struct):
         known_sizes = sorted(self.bytes.values())
         unknown_count = max(0, partitions - len(known_sizes))
         unreported_share = max(0, self.total_bytes - sum(known_sizes)) // partitions
-        median_index = (len(known_sizes) + unknown_count - 1) // 2 - unknown_count  # Unknown partitions count as empty.
+        # Unknown partitions count as empty.
+        median_index = (len(known_sizes) + unknown_count - 1) // 2 - unknown_count
         if median_index < 0:
             return unreported_share
         return known_sizes[median_index] + unreported_share
@@ -175,7 +178,8 @@ def choose_slices(
     range_count = max(1, tasks - sum(piece.pieces - 1 for piece in hot))
 
     non_empty = [partition for partition, size in enumerate(estimates) if size]
-    if rule.coalesces:  # The stage may have fewer tasks than partitions.
+    if rule.coalesces:
+        # The stage may have fewer tasks than partitions.
         range_count = max(1, min(range_count, len(non_empty)))
     if range_count == partitions:
         return []
@@ -229,7 +233,8 @@ def _hot_partitions(
 ) -> list[Slice]:
     """Return the first slice of each hot partition, in which one join side has enough bytes for two tasks or more."""
     hot = dict[int, Slice]()
-    for edges in rule.sides:  # Each join side that may be split, as indexes into the stage's edges.
+    # Each join side that may be split, as indexes into the stage's edges.
+    for edges in rule.sides:
         side = PartitionSizes.combine([sizes[edge] for edge in edges])
         pieces_max = sum(maps[edge] for edge in edges)
         for partition, size in side.bytes.items():

@@ -54,10 +54,12 @@ class LargeBlob(Value, frozen=True):
     bytes: Natural
 
 
-SOURCES_MAX = 20  # The number of a job's input URLs that are kept for display.
+# The number of a job's input URLs that are kept for display.
+SOURCES_MAX = 20
 
 
-EDGES_MAX = 12  # Per stage. An agent sends a slot the map output locations of all edges in one size-limited message.
+# Per stage. An agent sends a slot the map output locations of all edges in one size-limited message.
+EDGES_MAX = 12
 
 
 class EdgeKind(StrEnum):
@@ -108,7 +110,8 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
     The state machine applies this check, so changing its rules needs a new LEVEL (see master/state/commands.py).
     """
     earlier_stages: dict[StageName, StageSpec] = {}
-    partitions: dict[StageName, int] = {}  # The number of partitions that the consumers of each stage expect.
+    # The number of partitions that the consumers of each stage expect.
+    partitions: dict[StageName, int] = {}
     consumed: set[StageName] = set()
     splits = 0
 
@@ -307,8 +310,11 @@ class JobState(StrEnum):
     KILLED = "killed"
 
 
-NO_ACCESS_ERROR = "no_access"  # JobError kind: no worker can access a path or fetch map output.
-UNKNOWN_OUTCOME_ERROR = "outcome_unknown"  # JobError kind: no worker could determine if the output was published.
+# JobError kind: no worker can access a path or fetch map output.
+NO_ACCESS_ERROR = "no_access"
+
+# JobError kind: no worker could determine if the output was published.
+UNKNOWN_OUTCOME_ERROR = "outcome_unknown"
 
 
 class JobError(Value, frozen=True):
@@ -334,7 +340,8 @@ class OutputTotals(Value, frozen=True):
 def add_output_files(totals: OutputTotals, files: Iterable[OutputFile], sign: int = 1) -> OutputTotals:
     counted = [file for file in files if file.records and file.output not in RESERVED_OUTPUTS]
     return OutputTotals(
-        files=totals.files + sign * sum(file.count or 1 for file in counted),  # An entry may stand for many files.
+        # An entry may stand for many files.
+        files=totals.files + sign * sum(file.count or 1 for file in counted),
         records=totals.records + sign * sum(file.records for file in counted),
         bytes=totals.bytes + sign * sum(file.bytes for file in counted),
     )

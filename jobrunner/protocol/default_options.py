@@ -61,7 +61,8 @@ def set_defaults(options: Mapping[str, object]) -> AbstractContextManager[None]:
     for later, earlier in itertools.permutations(_program_layers.copy(), 2):
         is_permanent_override = later.is_final and not later.is_block and later.number > earlier.number
         if is_permanent_override and _affected_names(later.options) >= _affected_names(earlier.options):
-            _program_layers.discard(earlier)  # The later call overrides all of its options permanently.
+            # The later call overrides all of its options permanently.
+            _program_layers.discard(earlier)
 
     layer = _Layer(options)
     _program_layers.add(layer)
@@ -75,13 +76,15 @@ def configured_options() -> DefaultOptions:
         # Another thread may be between its call of `configure` and the `with` statement that makes the layer local.
         if layer.thread != threading.get_ident():
             layer.scope_known.wait(_ENTER_TIMEOUT_S)  # Set by `__enter__` or `__del__`.
-            layer.scope_known.set()  # After a timeout, later calls must not wait again.
+            # After a timeout, later calls must not wait again.
+            layer.scope_known.set()
     visible = {layer for layer in layers if not layer.is_block} | _block_layers.get()
     defaults: dict[str, object] = {}
     for layer in sorted(visible, key=lambda layer: layer.number):
         defaults = _override(defaults, layer.options)
     options = {name: value for name, value in defaults.items() if value is not None}
-    for location in EXCLUDED_OPTIONS:  # Maps `cluster`, `ray` and `inline` to the options that each rules out.
+    # Maps `cluster`, `ray` and `inline` to the options that each rules out.
+    for location in EXCLUDED_OPTIONS:
         if options.get(location) is False:
             del options[location]
     return cast(DefaultOptions, options)

@@ -81,7 +81,8 @@ def host_keys(*names: str) -> list[str]:
     keys = []
     for name in names:
         key = name.strip("[]").lower()
-        if key and key != "::1" and not key.startswith("127."):  # Loopback addresses identify no host.
+        # Loopback addresses identify no host.
+        if key and key != "::1" and not key.startswith("127."):
             is_address = ":" in key or key.replace(".", "").isdecimal()
             if not is_address:
                 key, _, _ = key.partition(".")

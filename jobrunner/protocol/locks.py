@@ -7,7 +7,9 @@ operation is applied only once and gets the same response.
 from jobrunner.protocol.values import Message, Time, Value
 from jobrunner.support.ids import ClientId, Token
 
-OUTPUT_PREFIX = "output:"  # "output:URL" is the lock on a job's output. Clients can acquire it too.
+# "output:URL" is the lock on a job's output. Clients can acquire it too.
+OUTPUT_PREFIX = "output:"
+
 # The session TTLs and lock delays that a client may request.
 TTL_MS_MIN = 500
 TTL_MS_MAX = 3_600_000

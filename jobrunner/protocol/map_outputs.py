@@ -47,7 +47,8 @@ def pack_column(column: "array[int]") -> bytes:
         planes.pop()
     if not planes:
         return b""
-    compressor = zlib.compressobj(level=1, strategy=zlib.Z_RLE)  # Run-length encoding suffices for byte planes.
+    # Run-length encoding suffices for byte planes.
+    compressor = zlib.compressobj(level=1, strategy=zlib.Z_RLE)
     return compressor.compress(b"".join(planes)) + compressor.flush()
 
 

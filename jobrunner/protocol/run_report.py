@@ -75,7 +75,8 @@ def make_report(
     table_version: int | None = None,
 ) -> RunReport:
     rows_inserted = rows_written
-    if counters.keys() & {MERGED, INSERTED, UPDATED, DELETED}:  # A merge's `rows_written` includes unchanged rows.
+    # A merge's `rows_written` includes unchanged rows.
+    if counters.keys() & {MERGED, INSERTED, UPDATED, DELETED}:
         rows_inserted = counters.get(INSERTED, 0)
     return RunReport(
         outcome=RunOutcome.COMMITTED,

@@ -18,7 +18,10 @@ from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.error_text import shorten
 
 HIDDEN = "***"
-COMMAND_CHARS_MAX = 1_000  # Every master keeps this in memory and in its snapshots.
+
+# Every master keeps this in memory and in its snapshots.
+COMMAND_CHARS_MAX = 1_000
+
 VALUE_CHARS_MAX = 200
 PARAMS_MAX = 20
 
@@ -31,7 +34,10 @@ _SECRET_PARTS = re.compile(
     r"secret|passw|passphrase|credential|token|(api|access|private|account|shared)[._-]?key", re.I
 )
 _SECRET_KEY_NAME = re.compile(r"(api|access|account|shared|encryption|signing|master|license|ssh)[._-]?key", re.I)
-_HARMLESS_SUFFIXES = frozenset({"file", "path", "dir"})  # `token_file` is the location of a secret, not a secret.
+
+# `token_file` is the location of a secret, not a secret.
+_HARMLESS_SUFFIXES = frozenset({"file", "path", "dir"})
+
 _SECRET_FORMS = re.compile(
     r"-----BEGIN |\beyJ[\w-]{8,}\.|\b(AKIA|ASIA)[A-Z0-9]{12,}|\b(gh[a-z]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|hf_|"
     r"npm_|pypi-|dop_v1_|sq0|rk_live_|pk_live_|sk_live_)\w{8,}|\b(bearer|basic)\s+\S{8,}",
@@ -50,14 +56,21 @@ _HARMLESS_VARIABLE = re.compile(r"_(?:FILE|PATH|DIR|URL|URI|ENDPOINT|NAME|IDS?|T
 # In the name of a parameter, these usually refer to data, as in `sort_key` and `max_tokens`.
 _AMBIGUOUS_WORDS = frozenset({"key", "keys", "tokens", "tokenizer"})
 _PLAIN_WORDS = re.compile(r"(?:(?:[A-Z]?[a-z]{1,15}+){1,4}+|[A-Z]{1,15}+|\d{1,7}+)(?:[_.,/ -]++|\Z)")
-_URL_DELIMITERS = "!#$%&'()*+,/:;=?@[]"  # HTTP libraries leave these unquoted.
-_VALUE_CHARS_MIN = 6  # Masking a shorter secret wherever it occurs would garble the text.
+
+# HTTP libraries leave these unquoted.
+_URL_DELIMITERS = "!#$%&'()*+,/:;=?@[]"
+
+# Masking a shorter secret wherever it occurs would garble the text.
+_VALUE_CHARS_MIN = 6
 
 # The leader applies the following patterns to the errors of jobs, so they must take linear time.
 _URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Also a query without a host, as in HTTP errors.
 # The lookahead distinguishes a password from a port. Unlike `shown_url`, this handles passwords with a slash.
 _URL_PASSWORD = re.compile(r"""(?P<before>://[^/@:\s\[]*+:)(?!\d*+[/?#"',])[^@\s]{1,200}+(?=@)""")
-_URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")  # In other schemes, this is a user or a container.
+
+# In other schemes, this is a user or a container.
+_URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")
+
 _KNOWN_FORMS = re.compile(
     r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?:[^-]|-(?!----))*+|(?<![\w-])(?:eyJ[\w-]{8,}+\.[\w.-]++"
     r"|(?:AKIA|ASIA)[A-Z0-9]{16}|(?:gh[opsu]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|pypi-|[rs]k_live_)[\w-]{16,}+"
@@ -141,7 +154,8 @@ def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]
 def mask_values(text: str, values: Sequence[str]) -> str:
     """Mask known secrets wherever they occur, also in their quoted and escaped forms."""
     forms = {form for value in values for form in _escaped_forms(value)}
-    for form in sorted(forms, key=lambda form: (-len(form), form)):  # One secret may contain another.
+    # One secret may contain another.
+    for form in sorted(forms, key=lambda form: (-len(form), form)):
         text = text.replace(form, HIDDEN)
     return text
 
@@ -311,5 +325,6 @@ def _end_of_value(text: str, name: re.Match[str]) -> int:
     else:
         pattern = _BARE_VALUE
     value = pattern.match(text, name.end())
-    assert value is not None  # The patterns also match the empty string.
+    # The patterns also match the empty string.
+    assert value is not None
     return value.end()

@@ -293,7 +293,8 @@ class ExcludedWorker(Value, frozen=True):
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 
-STORE_DELAY = "its store: "  # The prefix of `waiting_for` while requests to a store are being retried.
+# The prefix of `waiting_for` while requests to a store are being retried.
+STORE_DELAY = "its store: "
 
 
 class JobStatus(Message, frozen=True):

@@ -52,15 +52,26 @@ def parse_priority(text: str) -> Priority:
 
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
-FOOTPRINT = "_footprint"  # The reserved output in which a merge's tasks list the files that they replace.
-BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. It always has its own subdirectory.
+
+# The reserved output in which a merge's tasks list the files that they replace.
+FOOTPRINT = "_footprint"
+
+# The reserved named output for kept bad records. It always has its own subdirectory.
+BAD_RECORDS = "_bad_records"
+
 BAD_RECORDS_NAME = "bad_records"  # The name under which `open_output` reads that output.
-RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)  # Their rows are lines of JSON, and not part of the job's result.
-OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
+
+# Their rows are lines of JSON, and not part of the job's result.
+RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)
+
+# Lowercase: some file systems ignore case.
+OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")
+
 OUTPUT_NAME_RULE = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 
 
-Labels = tuple[tuple[str, str], ...]  # A label selector in Ray's syntax, as pairs that are sorted by key.
+# A label selector in Ray's syntax, as pairs that are sorted by key.
+Labels = tuple[tuple[str, str], ...]
 
 
 class ResourceRequest(Value, frozen=True, omit_defaults=True):
@@ -162,7 +173,9 @@ COUNTS_AS_FAILURE = frozenset(
 FAILS_JOB = frozenset({EndCause.FATAL, EndCause.INPUT_CHANGED})  # Causes that fail the job immediately.
 
 
-OUTPUT_PATH = 0  # A job's paths are indexed: the output first, then the inputs. Sets of paths are bit masks.
+# A job's paths are indexed: the output first, then the inputs. Sets of paths are bit masks.
+OUTPUT_PATH = 0
+
 INPUT_PATHS_MAX = 24
 
 
@@ -218,8 +231,12 @@ class WorkerLoad(Value, frozen=True):
     load: float = 0.0  # One-minute load average.
 
 
-ROW_COST_BYTES = 32  # Added per row when partitions are ranked, because the rows of a hot key compress well.
-PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
+# Added per row when partitions are ranked, because the rows of a hot key compress well.
+ROW_COST_BYTES = 32
+
+# Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
+PARTITIONS_MAX = 32
+
 KEYS_MAX = 16  # Keys reported per attempt.
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
 

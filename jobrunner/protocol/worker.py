@@ -315,7 +315,8 @@ class Winners(Message, frozen=True):
     more: bool = False  # More winners follow in another page.
 
 
-RESERVE_TIMEOUT_S = 1.0  # An agent ignores a response to ReserveCalls that takes longer than this.
+# An agent ignores a response to ReserveCalls that takes longer than this.
+RESERVE_TIMEOUT_S = 1.0
 
 
 class ReserveCalls(Message, frozen=True):

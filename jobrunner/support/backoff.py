@@ -2,7 +2,8 @@
 
 from typing import NamedTuple
 
-_DOUBLINGS_MAX = 64  # A larger exponent could overflow a float.
+# A larger exponent could overflow a float.
+_DOUBLINGS_MAX = 64
 
 
 class Backoff(NamedTuple):

@@ -46,7 +46,8 @@ class JobrunnerError(Exception):
             setattr(self, name, value)
 
     def __str__(self) -> str:
-        return escape_controls(self.message)  # The message may quote untrusted input.
+        # The message may quote untrusted input.
+        return escape_controls(self.message)
 
 
 class SpecError(JobrunnerError):
@@ -188,7 +189,8 @@ INTERRUPTED = 130  # Exit status after Ctrl-C.
 
 _BY_NAME = {name: cls for name, cls in vars().items() if isinstance(cls, type) and issubclass(cls, JobrunnerError)}
 for _name in _BY_NAME.keys() & sys.modules["jobrunner"].__all__:
-    _BY_NAME[_name].__module__ = "jobrunner"  # Tracebacks then show the name that users import.
+    # Tracebacks then show the name that users import.
+    _BY_NAME[_name].__module__ = "jobrunner"
 
 
 def error_from_wire(name: str, message: str, fields: dict[str, Any]) -> JobrunnerError:

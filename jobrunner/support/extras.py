@@ -78,5 +78,6 @@ class Extra(NamedTuple):
 def _is_installed(module: str) -> bool:
     try:
         return sys.modules.get(module) is not None or find_spec(module) is not None
-    except ModuleNotFoundError:  # The parent package is missing.
+    except ModuleNotFoundError:
+        # The parent package is missing.
         return False

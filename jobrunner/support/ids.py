@@ -11,13 +11,24 @@ import msgspec
 
 JobId = NewType("JobId", str)
 StageName = NewType("StageName", str)
-MemberId = NewType("MemberId", str)  # UUID (32 hex digits) of a master's directory. Never reused.
+
+# UUID (32 hex digits) of a master's directory. Never reused.
+MemberId = NewType("MemberId", str)
+
 DirectoryId = NewType("DirectoryId", str)  # UUID (32 hex digits) of a worker's directory.
-SessionId = NewType("SessionId", int)  # A worker's session. Drawn from the same counter as `Token`.
-ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Drawn from that counter too.
+
+# A worker's session. Drawn from the same counter as `Token`.
+SessionId = NewType("SessionId", int)
+
+# A client's session for locks and keys. Drawn from that counter too.
+ClientId = NewType("ClientId", int)
+
 # A strictly increasing fencing token. Each attempt has one, which appears in the name of every file that it writes.
 Token = NewType("Token", int)
-Epoch = NewType("Epoch", int)  # One per leadership. Strictly increasing.
+
+# One per leadership. Strictly increasing.
+Epoch = NewType("Epoch", int)
+
 Hash = NewType("Hash", str)  # SHA-256 of a blob, 64 hex digits.
 HASH = re.compile(r"[0-9a-f]{64}")
 Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use such numbers as indexes.
@@ -26,7 +37,9 @@ _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
 # These patterns are not compiled, because other patterns and a JSON schema embed them.
 JOB_ID_PATTERN = "j-[0-7][0-9a-hjkmnp-tv-z]{25}"
 STAGE_PATTERN = r"[\w-][\w.-]*"  # Safe as the name of a directory.
-GIVEN_JOB_ID_PATTERN = (  # The forms that a user may write: upper or lower case, or a UUID.
+
+# The forms that a user may write: upper or lower case, or a UUID.
+GIVEN_JOB_ID_PATTERN = (
     "^(j-[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12})$"
 )
 

@@ -105,7 +105,8 @@ def public_methods(cls: Class) -> Class:
 def _hide_internals(error: JobrunnerError) -> None:
     """Remove internal traceback frames and redundant causes. A traceback that includes user code is kept whole."""
     if isinstance(error, SpecError) and type(error).__module__.startswith("jobrunner."):
-        error.__class__ = SpecError  # Its subclasses are not public.
+        # Its subclasses are not public.
+        error.__class__ = SpecError
     if _is_internal(error):
         error.__traceback__ = None
     cause = error.__cause__

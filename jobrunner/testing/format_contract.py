@@ -31,8 +31,11 @@ from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.shipping.bundle import pickle_code
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan, TextRanges
 
-_OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
-_CLEAN_ENDS_MAX = 2  # Truncation may go unnoticed at two offsets per record: before and after a separator.
+# In a file up to this size, every offset is tried.
+_OFFSETS_MAX = 2_048
+
+# Truncation may go unnoticed at two offsets per record: before and after a separator.
+_CLEAN_ENDS_MAX = 2
 
 
 def check_input_format(
@@ -232,7 +235,8 @@ class _ScratchPart:
             write(writer)
         _require(writer.records == count, f"the writer counted {writer.records} of {count} pairs")
         self._types = json.loads(writer.stats.schema or writer.stats.types or "[]")
-        if count or file.tell():  # Empty files are never opened.
+        # Empty files are never opened.
+        if count or file.tell():
             return self.read(file.getvalue())
         return []
 
@@ -317,11 +321,13 @@ def _read(
 def _check_truncation(data: bytes, read: Callable[[bytes], list[object]]) -> None:
     """Check that reading each truncation of `data` raises, unless it ends cleanly between two records."""
     records = read(data)
-    clean_ends = Counter[int]()  # How many truncations were read without an error, by number of records.
+    # How many truncations were read without an error, by number of records.
+    clean_ends = Counter[int]()
     for size in _offsets(len(data)):
         try:
             prefix = read(data[:size])
-        except Exception:  # Any exception fails the task.
+        except Exception:
+            # Any exception fails the task.
             continue
         _require_same(prefix, records[: len(prefix)], f"truncating the file to {size} bytes changes a record")
         if not data[size - 1 : size].isspace():
@@ -344,6 +350,7 @@ def _require(condition: bool, message: str) -> None:
 
 def _require_same(actual: Sequence[object], expected: Sequence[object], message: str) -> None:
     for index, (record, expected_record) in enumerate(zip(actual, expected, strict=False)):
-        if record != expected_record and repr(record) != repr(expected_record):  # NaN differs from itself.
+        # NaN differs from itself.
+        if record != expected_record and repr(record) != repr(expected_record):
             raise AssertionError(f"{message}: record {index} is {record!r:.200}, expected {expected_record!r:.200}")
     _require(len(actual) == len(expected), f"{message}: found {len(actual)} records, expected {len(expected)}")

@@ -41,7 +41,9 @@ logger = logging.getLogger(__name__)
 
 
 _URL = "<records>"
-_SETTINGS = Settings(output=OutputSection(regroup_bytes=0))  # Do not shuffle rows by partition directory.
+
+# Do not shuffle rows by partition directory.
+_SETTINGS = Settings(output=OutputSection(regroup_bytes=0))
 
 
 @planning_lock()

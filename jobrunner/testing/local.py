@@ -20,7 +20,8 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.portability import descendants, send_signal
 
-_LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
+# Total for all daemons, since many tools truncate the output of failed tests.
+_LOGS_BYTES_MAX = 8_000
 
 
 class LocalCluster:

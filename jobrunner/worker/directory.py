@@ -43,8 +43,12 @@ from jobrunner.support.system.files import empty_directory, make_directories, re
 from jobrunner.worker.logs.pruning import prune_logs
 
 IDENTITY_FILE = "directory.json"
-_UNLINK_BYTES_MAX = 16 << 20  # Deleting a larger file could delay heartbeats, so it goes to the trash.
-_JOB_FOLDERS = ("responses", "scratch", "blocks")  # Each has one subdirectory per job.
+
+# Deleting a larger file could delay heartbeats, so it goes to the trash.
+_UNLINK_BYTES_MAX = 16 << 20
+
+# Each has one subdirectory per job.
+_JOB_FOLDERS = ("responses", "scratch", "blocks")
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -134,7 +138,8 @@ def adopt_directory(path: str, cluster_id: str) -> None:
             raise SpecError(f"{path} is in use by a worker process", path=path) from None
         try:
             stored = json.loads(identity_file.read())
-            identity = {**stored, "uuid": stored["uuid"], "cluster_id": cluster_id}  # The uuid is required.
+            # The uuid is required.
+            identity = {**stored, "uuid": stored["uuid"], "cluster_id": cluster_id}
         except (ValueError, KeyError, TypeError) as error:
             raise CorruptData(f"{file}: {error!r}", path=file) from None
         write_atomically(file, json.dumps(identity).encode())
@@ -182,7 +187,8 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
     if plan is not None and plan.find_stage(attempt.stage) is not None:
         with contextlib.suppress(OSError, JobrunnerError), StorageOptions(plan.storage).applied():
             committer = committer_named(plan.output.commit)
-            if committer.discards_eagerly:  # Otherwise the files stay until the job's cleanup.
+            # Otherwise the files stay until the job's cleanup.
+            if committer.discards_eagerly:
                 committer(plan).discard_attempt(plan.output_partition(attempt), attempt.attempt, start.token)
 
 
@@ -263,8 +269,11 @@ class AgentConfig(msgspec.Struct, frozen=True):
 
 logger = logging.getLogger(__name__)
 
-_PERIOD_S = 10.0  # Check periodically, because other programs can fill the disk too.
-_RETRIED_PATHS_MAX = 1_000  # Any further undeletable paths are deleted when the worker restarts.
+# Check periodically, because other programs can fill the disk too.
+_PERIOD_S = 10.0
+
+# Any further undeletable paths are deleted when the worker restarts.
+_RETRIED_PATHS_MAX = 1_000
 
 
 class Janitor:

@@ -57,8 +57,12 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
 # Memory-mapped files are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
 
 MEMORY_SIGNAL = signal.SIGUSR2
-GRACE_S = 1.0  # Delay between the warning and the kill, so that the slot can report its error.
-_ATTEMPTS_FRACTION = 0.75  # Of the machine's memory. Masters, agents and the page cache need the rest.
+
+# Delay between the warning and the kill, so that the slot can report its error.
+GRACE_S = 1.0
+
+# Of the machine's memory. Masters, agents and the page cache need the rest.
+_ATTEMPTS_FRACTION = 0.75
 
 
 class WatchedAttempt(msgspec.Struct, frozen=True):
@@ -107,7 +111,8 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
     """Return the per-slot limit in bytes, or 0 if the machine's memory size is unknown."""
     if worker_bytes:
         return worker_bytes // slots
-    shares = max(slots, cpu_count())  # Other workers may run on this machine.
+    # Other workers may run on this machine.
+    shares = max(slots, cpu_count())
     return int(machine_bytes() * _ATTEMPTS_FRACTION) // shares
 
 

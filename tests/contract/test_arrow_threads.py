@@ -30,7 +30,8 @@ def test_only_python_threads_read_python_files(tmp_path: Path, monkeypatch: pyte
     assert list(jr.open_output(output)) == ROWS
     assert jr.read(output, format).collect(inline=True) == ROWS
     assert thread_types
-    assert threading._DummyThread not in thread_types  # It represents a thread that native code has started.
+    # It represents a thread that native code has started.
+    assert threading._DummyThread not in thread_types
 
 
 def test_csv_is_parsed_from_arrow_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -293,7 +293,8 @@ def test_aborted_job_cannot_be_published(output: Output, step: str) -> None:
             job.publish(winners)
     else:
         assert job.clean_up()
-        with pytest.raises(StagingGone):  # Without the sentinel, the publisher cannot prove that it sees the storage.
+        # Without the sentinel, the publisher cannot prove that it sees the storage.
+        with pytest.raises(StagingGone):
             job.publish(winners)
     job.clean_up()
     assert output.lines() is None and output.leftovers() == []
@@ -458,7 +459,8 @@ def test_directory_remembers_only_the_key_of_its_content(output: RegisteredOutpu
         assert committer.find_commit(request, "monday") is None
 
 
-@pytest.mark.parametrize("output", ["local", *STORES], indirect=True)  # LostRenameResponses does this at every rename.
+# LostRenameResponses does this at every rename.
+@pytest.mark.parametrize("output", ["local", *STORES], indirect=True)
 @pytest.mark.parametrize("before", [NOTHING, OLD])
 @pytest.mark.ci_cases("*-local", "nothing-FakeStore-*", "nothing-WeakAborts-*", "*-FakeStore-manifest-*")
 def test_request_that_is_applied_but_answered_with_an_error(output: FaultyOutput, before: str) -> None:
@@ -507,7 +509,9 @@ def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, unti
         if before == DELETED and output.lines() == old:
             shutil.rmtree(output.path)
             allowed = [None]
-        if output.commit in ("multipart", "move"):  # Another thread of the publisher may overwrite an old part.
+
+        # Another thread of the publisher may overwrite an old part.
+        if output.commit in ("multipart", "move"):
             allowed.append(None)
         if until != "retracted":
             job.publish(winners)
@@ -536,7 +540,8 @@ def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, unti
             job.clean_up()
         assert [output.lines()] == seen
         leftovers = output.leftovers()
-        if before == OLD and seen == [None]:  # An old part was overwritten during the retraction. The others stay.
+        if before == OLD and seen == [None]:
+            # An old part was overwritten during the retraction. The others stay.
             leftovers = [name for name in leftovers if output.files()[name].decode().strip() not in old]
         assert leftovers == []
 

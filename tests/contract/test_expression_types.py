@@ -24,7 +24,9 @@ MORE_COLUMNS = {
     "string_view": pa.array(["2024-01-01", "12", None], pa.string_view()),
     "surrogate": pa.array([b"\xed\xb3\xbf a", b"1", None]).view(pa.string()),
 }
-if hasattr(pa, "decimal32"):  # Older versions cannot cast nested views either.
+
+# Older versions cannot cast nested views either.
+if hasattr(pa, "decimal32"):
     MORE_COLUMNS["views"] = pa.array([{"x": "a"}, {"x": None}, None], pa.struct([("x", pa.string_view())]))
     MORE_COLUMNS["decimal32"] = pa.array([Decimal("1.5"), Decimal(-9), None], pa.decimal32(3, 1))
 ALL_COLUMNS = COLUMNS | MORE_COLUMNS

@@ -71,7 +71,8 @@ ROWS = [
 @pytest.mark.parametrize("name", ["parquet", "arrow", "avro", "csv", "jsonl"])
 @pytest.mark.ci_cases("parquet", "avro", "csv", "jsonl")
 def test_built_in_row_format(name: str) -> None:
-    rows = [ROWS[0] | {"word": 'a,"b"'}, ROWS[1]] if name == "csv" else ROWS  # Only multiline=True splits such files.
+    # Only multiline=True splits such files.
+    rows = [ROWS[0] | {"word": 'a,"b"'}, ROWS[1]] if name == "csv" else ROWS
     check_row_format(name, rows, detects_truncation=name != "csv")
 
 
@@ -122,7 +123,8 @@ class Numbers(FileInputFormat, OutputFormat):
         return True
 
     def read(self, stream: Any, byte_range: Any) -> Iterator[Any]:
-        if self.bug == "remembers":  # Like a header that only the first range reads.
+        # Like a header that only the first range reads.
+        if self.bug == "remembers":
             self.base = 0 if byte_range.start == 0 else getattr(self, "base", 100)
         first = byte_range.start // 16 if self.bug == "repeats" else -(-byte_range.start // 16)
         for offset in range(16 * first, byte_range.end, 16):

@@ -110,7 +110,8 @@ def test_csv_rows_match_reference_grammar(
         expected = [dict(zip("ab", row, strict=True)) for row in rows[1:]]
         try:
             assert read(path, shape, [] if multiline else cuts) == (expected, expected)
-        except BadInput:  # A split inside a quoted field must be reported.
+        except BadInput:
+            # A split inside a quoted field must be reported.
             assert not multiline and cuts and re.search('"[^"]*[\r\n][^"]*"', text)
     else:
         with pytest.raises(BadInput):

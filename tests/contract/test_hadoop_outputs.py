@@ -49,7 +49,8 @@ def written(format: Any, pairs: list[tuple[Any, Any]], schema: str = "") -> byte
 )
 def test_avro_values_round_trip(values: list[Any]) -> None:
     check_output_format("avro", list(enumerate(values)), detects_truncation=False)
-    if not isinstance(values[0], tuple):  # Rows do not restore tuples.
+    # Rows do not restore tuples.
+    if not isinstance(values[0], tuple):
         check_row_format("avro", [{"n": value} for value in values], detects_truncation=False)
 
 

@@ -121,7 +121,8 @@ def test_table_that_appears_during_a_merge(delta: Lake) -> None:
 @pytest.mark.extended
 def test_table_that_changes_between_two_scans_of_a_job(iceberg: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
     iceberg.write(OLD)
-    alias = iceberg.catalog | {"echo": "false"}  # Scans with equal addresses would share one snapshot.
+    # Scans with equal addresses would share one snapshot.
+    alias = iceberg.catalog | {"echo": "false"}
     both = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog).union(jr.read_iceberg(iceberg.name, catalog=alias))
     load_snapshot = formats.load_snapshot
 
@@ -275,7 +276,8 @@ def test_delta_source_that_is_partitioned_by_a_binary_column(delta: Lake) -> Non
     append(delta, original, ("shard",))
     with pytest.raises(jr.SpecError, match="from its original data, partitioned by a string"):
         delta.read()
-    assert delta.rows() != original.to_pylist()  # A copy through deltalake would have wrong values.
+    # A copy through deltalake would have wrong values.
+    assert delta.rows() != original.to_pylist()
     as_text = original.cast(pa.schema({"n": "int64", "shard": "string"}))
     write_deltalake(delta.name, as_text, mode="overwrite", schema_mode="overwrite", partition_by=["shard"])
     assert delta.read() == [{"n": 1, "shard": "a"}]

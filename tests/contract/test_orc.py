@@ -168,7 +168,8 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
     data = (SPARK / "types.orc").read_bytes()
     for size in range(3, len(data), 13):
         (tmp_path / "x").write_bytes(data[:size])
-        with pytest.raises(BadInput, match="invalid Orc data"):  # As a task reads it, without the submitter's check.
+        # As a task reads it, without the submitter's check.
+        with pytest.raises(BadInput, match="invalid Orc data"):
             list(open_range(Orc(), ByteRange(stat_input(str(tmp_path / "x")), 0, size, ReadContext())))
 
 

@@ -137,7 +137,8 @@ def test_parquet_readers_agree(tmp_path_factory: pytest.TempPathFactory, data: s
     table = pa.table({name: pa.array(column, kind) for name, column, kind in zip(NAMES, columns, kinds, strict=False)})
     # INT96 has no time zones.
     int96 = data.draw(st.booleans()) and not any(getattr(kind, "tz", None) for kind in kinds)
-    int96 &= int(pa.__version__.partition(".")[0]) >= 23  # Older versions miswrite times before 1970.
+    # Older versions miswrite times before 1970.
+    int96 &= int(pa.__version__.partition(".")[0]) >= 23
     pa.parquet.write_table(table, path, row_group_size=2, use_deprecated_int96_timestamps=int96)
     records = same_in_all_ways(path, Parquet(), cuts)
     assert [[record[name] for record in records] for name in table.schema.names] == columns
@@ -162,7 +163,8 @@ def test_csv_readers_agree(
     shape, words = dialect
     names = NAMES[: len(rows[0])] if rows else NAMES
     lines = []
-    for row in (names, *rows):  # csv quotes only the newline characters that are in its line terminator.
+    # csv quotes only the newline characters that are in its line terminator.
+    for row in (names, *rows):
         line = io.StringIO()
         csv.writer(line, lineterminator="\r\n", **words).writerow(row)
         lines.append(line.getvalue().removesuffix("\r\n") + end)

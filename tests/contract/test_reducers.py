@@ -203,7 +203,8 @@ class Rating(msgspec.Struct, order=True):
         list(np.array([1, 2, "NaT", 9], "M8[s]")),
         [Rating(stars) for stars in (1, 2, math.nan, 9)],
         [deque([number]) for number in (1, 2, math.nan, 9)],
-        [1, 2**53, np.float64(2**53), 2**53 + 1],  # numpy takes the last two for equal.
+        # numpy takes the last two for equal.
+        [1, 2**53, np.float64(2**53), 2**53 + 1],
         [(1, 0), (0.1, 0), (np.float32(2**24), 1), (2**24 + 1, 0)],
     ],
 )
@@ -230,7 +231,8 @@ def test_search_for_nans_handles_cycles_and_unset_fields() -> None:
     node = Node([])
     node.links += [node] * 9
     with patch("jobrunner.engine.functions.reducers.getattr", wraps=getattr, create=True) as reads:
-        reads.side_effect = [DEFAULT] * 100  # Any further call fails.
+        # Any further call fails.
+        reads.side_effect = [DEFAULT] * 100
         assert Max()._fold([(1, node), (2, node)])[0] == 2
 
 

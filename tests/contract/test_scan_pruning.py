@@ -52,7 +52,8 @@ def test_table_filters_lose_no_row(tmp_path, kind, partition_by):
     lake = Lake(kind, tmp_path)
     for number in range(12):
         append(lake, random_table(random, IN_TABLES, rows=3, first_id=3 * number), partition_by)
-        if kind == "iceberg":  # The table keeps its partitioning.
+        # The table keeps its partitioning.
+        if kind == "iceberg":
             partition_by = ()
     assert check_random_filters(random, scan_of(lake.name, lake.format()), count=200) == set(IN_TABLES)
 
@@ -155,7 +156,8 @@ def test_iceberg_skips_days_without_metrics(tmp_path):
     jr.Job(map=lambda row: [row], output_format=output_format).run(
         items=rows.to_pylist(), output=lake.name, inline=True
     )
-    for path in tmp_path.rglob("*.parquet"):  # Only the partitions remain to judge by.
+    # Only the partitions remain to judge by.
+    for path in tmp_path.rglob("*.parquet"):
         path.write_bytes(b"")
     scan = scan_of(lake.name, lake.format())
     assert [scan.narrow([], [col("time") == time]).files for time in times] == [1, 2, 2]

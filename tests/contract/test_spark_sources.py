@@ -72,7 +72,8 @@ def test_tables_that_spark_maintains(kind: str, tmp_path: Path) -> None:
     assert load("compacted")[3:] == [{"n": number, "day": None, "weekday": "tue"} for number in (4, 5, 6)]
     with pytest.raises(jr.SpecError, match=r"(?i)deleted by .*\(delete\).*\(delete\)"):
         load("deleted")
-    assert [row["n"] for row in load("deleted", "skip")] == [1, 2, 3, 5]  # 4 was appended and then deleted.
+    # 4 was appended and then deleted.
+    assert [row["n"] for row in load("deleted", "skip")] == [1, 2, 3, 5]
     for name, problem in {"updated": "has changed", "restored": "was rolled back", "replaced": "replaced"}.items():
         with pytest.raises(jr.SpecError, match=f" {problem}"):
             load(name, "skip")

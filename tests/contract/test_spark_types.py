@@ -58,7 +58,8 @@ TYPES: dict[str, tuple[str, Any]] = {
     "day_time": ("interval '-1 02:00:00.5' day to second", -timedelta(days=1, hours=2, seconds=0.5)),
     "hours": ("interval '5' hour", timedelta(hours=5)),
     "year_month": ("interval '1-2' year to month", 14),
-    "calendar_interval": ("make_interval(1, 2, 3)", None),  # No format can store it.
+    # No format can store it.
+    "calendar_interval": ("make_interval(1, 2, 3)", None),
     "variant": ("""parse_json('{"a": 7}')""", Refusal("type VARIANT")),
     "geometry": (f"st_geomfromwkb(x'{POINT.hex()}')", POINT),
     "geography": (f"st_geogfromwkb(x'{POINT.hex()}')", POINT),
@@ -198,7 +199,8 @@ def test_no_type_of_spark_is_left_out(files: Path) -> None:
     known = json.loads((files / "report.json").read_text())["known"]
     names = {name.removesuffix("Type").removesuffix("Interval").lower() for name in known}
     tested = {name.removesuffix("_interval").replace("_", "") for name in TYPES}
-    assert names - tested == {"null", "structfield"}  # The first is called void, and the second is no type.
+    # The first is called void, and the second is no type.
+    assert names - tested == {"null", "structfield"}
 
 
 @needs_spark(FILES_PYTHON)

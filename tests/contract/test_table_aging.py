@@ -153,7 +153,8 @@ def test_compaction_survives_a_lost_response(lake: Lake, monkeypatch: pytest.Mon
 
 
 def test_failed_compaction_leaves_no_file(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "file_problems", lambda *_: [])  # As if the file were lost after this check.
+    # As if the file were lost after this check.
+    monkeypatch.setattr(compaction, "file_problems", lambda *_: [])
     fill(lake)
     Path(latest(lake).scan().files[-1].url).unlink()
     files = lake.files()

@@ -108,7 +108,8 @@ def test_option_changes_no_type_of_new_column(lake: Lake, tmp_path: Path) -> Non
 def test_default_shows_csv_row_in_or_after_sample(
     lake: Lake, tmp_path: Path, options: dict[str, Any], good_rows: int
 ) -> None:
-    path = tmp_path / "new.csv.gz"  # It is sampled only at its start.
+    # It is sampled only at its start.
+    path = tmp_path / "new.csv.gz"
     path.write_bytes(gzip.compress(b"id,n\n" + b"1000000000,1000000000\n" * good_rows + b"777,many\n", 1))
     row = "'id': 777, 'n': 'many'" if good_rows == 1 else "777,many"
     with pytest.raises(jr.TaskError, match=f"{row}.*on_error="):

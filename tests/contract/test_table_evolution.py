@@ -286,7 +286,8 @@ def test_csv_takes_the_types_of_the_table(lake: Lake, tmp_path: Path) -> None:
     path.write_text("n,zip,delay,price,at,day\n2,1.50,,2.10,2026-01-02,\n")
     load(lake, jr.read_csv(path).filter(jr.col("n") > 1))
     assert_rows(lake, [old, {"n": 2, "zip": "1.50", "price": Decimal("2.10"), "at": datetime(2026, 1, 2)}])
-    with pytest.raises(SpecError, match="'zip'"):  # The filter must see what `show` would.
+    # The filter must see what `show` would.
+    with pytest.raises(SpecError, match="'zip'"):
         load(lake, jr.read_csv(path).filter(jr.col("zip") > 1))
     path.write_text("n,delay\n3,007\n")
     with pytest.raises(jr.TaskError, match="'delay': '007'"):

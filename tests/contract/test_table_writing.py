@@ -77,7 +77,8 @@ def test_maps_are_written_from_rows_and_batches(lake: Lake) -> None:
     items = [{"a": 1, "b": ["x"]}, {"a": 2, "b": None}, {"a": 3, "b": None}]
     rows = in_order({"m": [("k", item)]} for item in items)
     assert lake.read() == in_order([{"m": {"k": item}} for item in items] + [{"m": None}] * 2)
-    assert [row for row in lake.rows() if row["m"]] == rows  # pyiceberg reads a null map of structs as empty.
+    # pyiceberg reads a null map of structs as empty.
+    assert [row for row in lake.rows() if row["m"]] == rows
     with pytest.raises(BadOutput, match=r"'m\.c': the schema has no such field"):
         lake.write(batch(pa.struct({"a": pa.int64(), "c": pa.int64()}), {"a": 4, "c": 5}))
     with pytest.raises(BadOutput, match=r"'m\.a': it is string"):

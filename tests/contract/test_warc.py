@@ -221,7 +221,8 @@ def test_text_format_reads_lines_only_on_request() -> None:
 
 
 def test_positions_account_for_blank_lines_and_padding(tmp_path: Path) -> None:
-    large = record(b"x" * (1 << 21))  # It fills a list.
+    # It fills a list.
+    large = record(b"x" * (1 << 21))
     for first, second in (
         (large + b"\r\n", record(b"y")),
         (members([large]) + bytes(1 << 17), members([record(b"y")])),

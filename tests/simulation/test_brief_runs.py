@@ -11,7 +11,8 @@ from tests.simulation.cluster.team_day import TeamDay
 from tests.simulation.consensus.world import ConsensusWorld
 from tests.simulation.traces import play_control, play_paxos, play_raft, play_seeds
 
-FIRST = 2001  # tests/simulation uses seeds starting at 1.
+# tests/simulation uses seeds starting at 1.
+FIRST = 2001
 
 
 @pytest.mark.timeout(1800)  # CPU-bound: 30 seconds, or many minutes on a busy machine.

@@ -101,7 +101,8 @@ def play_restores(seed: int) -> ControlWorld:
         load = replace(load, jobs=(1, 1), maps=(20,))
 
     world = ControlWorld(seed, faults=faults, load=load, members=1, snapshots=False, hosts=has_hosts)
-    world.control.comparing = False  # There is no other master.
+    # There is no other master.
+    world.control.comparing = False
     world.play_all(500 * MS)
     world.finish(HOSTS_BOUND_US)
     world.marks["shadow restored"] = world.control.replica.restores
@@ -130,7 +131,8 @@ def with_seeds(*, usual: int, extended: int, divisor: int = 1) -> pytest.MarkDec
 def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range, *, file: str = "") -> Counter[str]:
     """Run each seed and return the total event counts. A failure reports its seed and how to reproduce it."""
     marks: Counter[str] = Counter()
-    logging.disable(logging.WARNING)  # Stores log a warning for every torn record that they repair.
+    # Stores log a warning for every torn record that they repair.
+    logging.disable(logging.WARNING)
     try:
         for seed in seeds:
             marks.update(play(seed).marks)

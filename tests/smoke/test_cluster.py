@@ -40,7 +40,8 @@ def test_job_survives_killed_worker_killed_leader_and_zombie(tmp_path: Path) -> 
         assert all(stage.attempts["failed"] == 0 for stage in status.stages)
 
         before = hashes(tmp_path / "out")
-        cluster.resume(paused)  # Its stale reduces continue to run.
+        # Its stale reduces continue to run.
+        cluster.resume(paused)
         wait_until(
             lambda: [each for each in cluster.status().workers if each.pid == zombie.pid and each.state == "live"],
             what="the new session of the worker that woke",

@@ -76,12 +76,14 @@ def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Pro
             slot, helper = map(int, pids.read_text().split())
             assert {slot, helper} <= {process.pid for process in processes}
             killed = [command, *(command.children() if victims != "command" else [])]
-            for number in (signal.SIGSTOP, signal.SIGKILL):  # Stop all first, so that none reacts to another's death.
+            # Stop all first, so that none reacts to another's death.
+            for number in (signal.SIGSTOP, signal.SIGKILL):
                 for process in killed:
                     process.send_signal(number)
         finally:
             run.kill()
-    spared = helper if portability.LINUX and victims != "command" else 0  # The kernel kills only direct children.
+    # The kernel kills only direct children.
+    spared = helper if portability.LINUX and victims != "command" else 0
     wait_until(lambda: all(is_gone(each) for each in processes if each.pid != spared), what="all processes to exit")
 
 

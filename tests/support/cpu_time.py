@@ -56,13 +56,15 @@ class CpuTime:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
-        report.cpu_s = self._seconds_since_last_call()  # With -n, the report carries it to the main process.
+        # With -n, the report carries it to the main process.
+        report.cpu_s = self._seconds_since_last_call()
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         file, _, _ = report.nodeid.partition("::")
         function, _, _ = report.location[2].partition("[")
-        seconds = getattr(report, "cpu_s", 0.0)  # The report of a crashed process has none.
+        # The report of a crashed process has none.
+        seconds = getattr(report, "cpu_s", 0.0)
         self._files[file] += seconds
         self._tests[f"{file}::{function}"] += seconds
 

@@ -50,7 +50,8 @@ def test_table_shows_medians_ratios_and_the_winner() -> None:
 
 @pytest.mark.extended
 def test_side_with_another_answer_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.sync", lambda: None)  # It would wait for the files of all other tests.
+    # It would wait for the files of all other tests.
+    monkeypatch.setattr("os.sync", lambda: None)
     (tmp_path / "data").mkdir()
     installation = Installation(python=Path(sys.executable), versions={})
     sides = [rounds.InstalledSide(Side(name, wordcount.with_pool), installation) for name in ("right", "wrong")]

@@ -110,7 +110,8 @@ def test_no_public_annotation_names_an_internal_class() -> None:
     exposed = []
     for name, value in PUBLIC.items():
         is_exported = name.partition(".")[0] in (*jr.__all__, *testing.__all__)
-        if is_exported and value is not jr.RunOptions:  # Its annotations also hold each option's parser.
+        # Its annotations also hold each option's parser.
+        if is_exported and value is not jr.RunOptions:
             words = re.findall(r"\w+", str(annotations_of(value)))
             exposed += [f"{name}: {word}" for word in words if word in internal]
     assert not exposed

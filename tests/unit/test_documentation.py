@@ -123,7 +123,8 @@ def own_commands() -> list[Any]:
         for _, some in groupby(lexer, lambda word: set(word) <= set(";&|)")):
             words = list(some)
             at = next((at for at, word in enumerate(words) if os.path.basename(word) == "jobrunner"), None)
-            if at is not None and words[0] not in ("sudo", "tar"):  # Here "jobrunner" is a user or directory name.
+            # Here "jobrunner" is a user or directory name.
+            if at is not None and words[0] not in ("sudo", "tar"):
                 own = words[at + 1 : words.index("--") if "--" in words else None]  # Ignore arguments after --.
                 found[f"{page.name}: {' '.join(own)}"] = own
     return [pytest.param(own, id=name) for name, own in found.items()]
@@ -132,8 +133,10 @@ def own_commands() -> list[Any]:
 @pytest.mark.parametrize("words", own_commands())
 def test_documented_options_exist(words: list[str]) -> None:
     """Otherwise a renamed option could stay in the documentation for years."""
-    app = make_app(*words[:1])  # Building all commands is slow.
-    result = CliRunner().invoke(app, [*words, "--help"])  # Only unknown options are checked before --help.
+    # Building all commands is slow.
+    app = make_app(*words[:1])
+    # Only unknown options are checked before --help.
+    result = CliRunner().invoke(app, [*words, "--help"])
     assert result.exit_code == 0, result.output
 
 

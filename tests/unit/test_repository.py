@@ -41,7 +41,8 @@ Modules = dict[str, list[ast.AST]]
 @pytest.fixture(scope="module")
 def modules() -> Iterator[Modules]:
     """The nodes of each module, its root first, by path within the package."""
-    with gc_paused():  # Each collection would traverse a million nodes.
+    # Each collection would traverse a million nodes.
+    with gc_paused():
         trees = {str(path.relative_to(ROOT / "jobrunner")): ast.parse(path.read_text()) for path in SOURCES}
         yield {name: list(ast.walk(tree)) for name, tree in trees.items()}
 
@@ -113,7 +114,8 @@ def test_package_has_no_import_cycle(modules: Modules) -> None:
     paths = {
         ".".join(Path("jobrunner", name).with_suffix("").parts).removesuffix(".__init__"): name for name in modules
     }
-    del paths["jobrunner"]  # It only re-exports names, lazily.
+    # It only re-exports names, lazily.
+    del paths["jobrunner"]
     imports: dict[str, set[str]] = {module: set() for module in paths}
     for module, path in paths.items():
         for node in modules[path]:
@@ -199,7 +201,8 @@ assert gc.isenabled() and os.system('test -z "$OPENBLAS_THREAD_TIMEOUT"') == 0
 def test_single_job_fork_server_imports_only_common_modules() -> None:
     """Each module delays the first map by 10 to 70 ms. pyarrow imports the first two implicitly (see arrow.py)."""
     some = ["numpy.ma", "pyarrow.dataset", "http.client", "fsspec", "asyncio"]
-    if version("numpy").startswith("1."):  # It always imports numpy.ma.
+    # It always imports numpy.ma.
+    if version("numpy").startswith("1."):
         some.remove("numpy.ma")
     code = (
         "import jobrunner.worker.process.forkserver as template, sys; template._import_modules(); "

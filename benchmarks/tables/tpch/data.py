@@ -40,7 +40,8 @@ def prepare(data: Path, workloads: Collection[str], scale: float) -> None:
 
 
 def _ensure(data: Path, name: str, scale: float) -> None:
-    marker = data / "complete" / name  # An Iceberg table holds absolute paths, so it cannot be renamed into place.
+    # An Iceberg table holds absolute paths, so it cannot be renamed into place.
+    marker = data / "complete" / name
     if marker.exists():
         return
     shutil.rmtree(data / name, ignore_errors=True)

@@ -49,7 +49,8 @@ def connect_duckdb(query: str, data: Path):
 
         from benchmarks.tables.tpch.keywords import keyword
 
-        def keywords(texts):  # Several times as fast as a function that DuckDB calls for each row.
+        # Several times as fast as a function that DuckDB calls for each row.
+        def keywords(texts):
             return pa.array(map(keyword, texts.to_pylist()), pa.string())
 
         database.create_function("keyword", keywords, ["varchar"], "varchar", type="arrow")

@@ -126,7 +126,8 @@ def _ray_status(where: ClusterOptions) -> "RayStatus | None":
             return None
         cluster = ClusterDir.read(directory)
     except SpecError:
-        return None  # `open_client` raises this error again, with more detail.
+        # `open_client` raises this error again, with more detail.
+        return None
     if cluster.file.ray is None:
         return None
     from jobrunner.cluster.ray.launch import ray_status
@@ -250,7 +251,8 @@ def master(
         raise SpecError("--init and --join cannot be used together")
     from jobrunner.cluster.daemons import run_master
 
-    if not init:  # --init can create the file.
+    # --init can create the file.
+    if not init:
         _check_config(config)
     raise typer.Exit(run_master(config, master_id, init=init, join=join, bind=bind))
 

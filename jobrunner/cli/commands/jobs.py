@@ -156,7 +156,8 @@ def kill(where: ClusterOptions, job: JobArg) -> None:
     """
     with open_client(where) as client:
         killed = client.job(client.find_job(job)).kill("killed by `jobrunner kill`")
-    if commit_lacks_lock(killed):  # It is committing, but does not hold the external lock on its output.
+    if commit_lacks_lock(killed):
+        # It is committing, but does not hold the external lock on its output.
         print(f"job {killed.id} will end as killed, unless its output is already published", file=sys.stderr)
     elif killed.state is not JobState.KILLED:
         print(f"job {killed.id} is {killed.state.value}: it was too late to kill it", file=sys.stderr)

@@ -109,7 +109,8 @@ def run_while_locked(held_lock: "Lock", command: Sequence[str]) -> int | None:
                     process.returncode = status
                     if status >= 0:
                         return status
-                    return 128 - status  # Shells report signal N as 128 + N.
+                    # Shells report signal N as 128 + N.
+                    return 128 - status
                 time.sleep(_POLL_S)
             return None
         finally:
@@ -122,7 +123,8 @@ def run_while_locked(held_lock: "Lock", command: Sequence[str]) -> int | None:
 def _in_foreground(group: int) -> Iterator[None]:
     """Put the command in the terminal's foreground so that it receives input and Ctrl-C."""
     owns_terminal = False
-    with suppress(OSError):  # Standard input is not this process's terminal.
+    # Standard input is not this process's terminal.
+    with suppress(OSError):
         owns_terminal = os.tcgetpgrp(0) == os.getpgrp()
     if not owns_terminal:
         yield

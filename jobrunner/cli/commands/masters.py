@@ -102,7 +102,8 @@ def backup(
         with open_client(where) as client:
             data = client.backup()
     saved = decode_backup(data, "the backup")
-    state_of(saved, "the backup")  # Fail now if the backup cannot be restored.
+    # Fail now if the backup cannot be restored.
+    state_of(saved, "the backup")
     try:
         write_private(file, data)
     except OSError as error:

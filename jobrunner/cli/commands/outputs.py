@@ -199,7 +199,8 @@ def _leftover_line(leftover: "Leftover", running: set[str], output: str) -> str:
         description = f"{len(leftover.uploads)} unfinished uploads"
     if leftover.job in running:
         return f"{description}; still running"
-    if leftover.is_decided:  # The masters had decided to commit this job.
+    if leftover.is_decided:
+        # The masters had decided to commit this job.
         return f"{description}; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it"
     return description
 
@@ -227,6 +228,7 @@ def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_
         raise CorruptData(f"{report.path} does not match its manifest; problems found: {len(report.problems)}")
     if not as_json:
         summary = f"{report.parts} parts, {report.records} records"
-        if report.job:  # Empty for a table whose files were all written by other programs.
+        # Empty for a table whose files were all written by other programs.
+        if report.job:
             summary = f"job {report.job}, {summary}"
         print(f"{report.path} is intact: {summary}")

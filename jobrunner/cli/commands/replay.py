@@ -133,7 +133,8 @@ def _run(attempt: AttemptId, prepared: "Replay", *, wants_output: bool, debug: b
             return prepared.run(attempt, plan, stage)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # SystemExit also fails an attempt.
+    except BaseException as error:
+        # SystemExit also fails an attempt.
         original = original_error(error)
         if isinstance(original, InputChanged):
             url = original.fields["url"]

@@ -81,7 +81,8 @@ def run(
     if ray_address:
         options["ray"] = ray_address
     connect = None
-    runs_elsewhere = options.get("inline") or options.get("ray")  # An option overrides the environment.
+    # An option overrides the environment.
+    runs_elsewhere = options.get("inline") or options.get("ray")
     if cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not runs_elsewhere):
         connect = partial(open_client, where, config=config, sets=sets or [])
     prints = "output" not in arguments.options
@@ -201,7 +202,8 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 
     changes = dict(overrides)
     for name, value in overrides.items():
-        if isinstance(value, list):  # A list option, such as --file, extends the job's own list.
+        if isinstance(value, list):
+            # A list option, such as --file, extends the job's own list.
             changes[name] = [*getattr(graph_of(job), name), *value]
     return changed_job(job, **changes)
 
@@ -262,7 +264,8 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
             print(f"jobrunner: {reason}", file=sys.stderr)
 
     try:
-        result_of(status, outcome.storage)  # Raises unless the job has committed.
+        # Raises unless the job has committed.
+        result_of(status, outcome.storage)
     except JobrunnerError as error:
         _explain_failure(error, outcome)
         raise

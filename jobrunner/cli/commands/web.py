@@ -40,7 +40,10 @@ RoleOpt = Annotated[
     RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
 ]
 NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
-_OPENED_TICKET_S = 60  # The lifetime of a sign-in link that this command opens in a browser.
+
+# The lifetime of a sign-in link that this command opens in a browser.
+_OPENED_TICKET_S = 60
+
 _PRINTED_TICKET_S = 600  # The lifetime of a link that is only printed.
 _DAY_S = 86_400
 _DAYS_MAX = 3_650
@@ -119,7 +122,8 @@ def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *,
     """Return the address of the first responding master and its single-use sign-in ticket. Raises Unavailable."""
     import urllib.request  # Slow to import.
 
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy would see the token.
+    # A proxy would see the token.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     failure: object = ""
     for address in addresses:

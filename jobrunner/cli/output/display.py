@@ -18,7 +18,10 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.support.errors import JobrunnerError, SpecError
 
 _LOG_POLL_S = 0.5
-_SHOWN_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
+
+# Output from the job's functions is truncated after this.
+_SHOWN_BYTES_MAX = 1 << 20
+
 _READ_BYTES = 1 << 16
 
 
@@ -70,7 +73,8 @@ class UserOutput:
 
 def reading_hint(url: str, format: OutputFormat) -> str:
     """Return an expression that reads the main output at `url` with another program, or ""."""
-    if not (hint := format.open_sink().reading_hint(f"{url}/part-*", has_rows=False)):  # The glob excludes _SUCCESS.
+    # The glob excludes _SUCCESS.
+    if not (hint := format.open_sink().reading_hint(f"{url}/part-*", has_rows=False)):
         return ""
     from jobrunner.commit.reader import manifest_of, open_output
 
@@ -95,7 +99,8 @@ def print_result(url: str, format: OutputFormat) -> None:
     stdout = sys.stdout.buffer
     try:
         records = None
-        with contextlib.suppress(SpecError):  # The format cannot read its own parts.
+        # The format cannot read its own parts.
+        with contextlib.suppress(SpecError):
             # Rows can be printed without decoding if each line names all of its columns, as in unpartitioned JSONL.
             sink = format.open_sink()
             is_json = not sink.writes_rows() or not (sink.shares_schema or format.partitioning())

@@ -117,7 +117,9 @@ def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
 
 
 _RECORD_CHARS_MAX = 100
-_PHASE_MIN_S = 0.05  # A shorter phase would show as 0.0.
+
+# A shorter phase would show as 0.0.
+_PHASE_MIN_S = 0.05
 
 
 def job_summary_line(status: JobStatus) -> str:

@@ -204,7 +204,8 @@ def wait_for_job(handle: JobHandle, on_status: OnStatus | None, cleans_up: Calla
         if not cleans_up(status):
             return status
         return _wait_for_clean_up(handle, while_busy=True) or status
-    except SystemExit:  # Ray's handler for SIGTERM raises this.
+    except SystemExit:
+        # Ray's handler for SIGTERM raises this.
         if cleans_up(handle.kill("interrupted")):
             _wait_for_clean_up(handle)
         raise

@@ -19,7 +19,9 @@ from jobrunner.support.spec.file_counts import BAD_RECORDS
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
-_QUIET_S = 2.0  # A script shows nothing for a run that is shorter than this.
+# A script shows nothing for a run that is shorter than this.
+_QUIET_S = 2.0
+
 _terminal = threading.Lock()  # Of the concurrent runs of a script, only one may draw.
 
 

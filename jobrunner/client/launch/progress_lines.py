@@ -12,7 +12,9 @@ from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.system.clock import parse_rfc3339
 
 _LINE_INTERVAL_S = 1.0  # Minimum interval between lines when only the counts change.
-_STAGES_MAX = 4  # With more stages than this, the progress line shows only the active ones.
+
+# With more stages than this, the progress line shows only the active ones.
+_STAGES_MAX = 4
 
 
 def _stages_text(stages: Sequence[StageStatus]) -> str:

@@ -27,7 +27,8 @@ def plan_replay(
     """
     history = None
     if plan.stage(attempt.stage).edges:
-        history = _history(plan, stores)  # The records of finished tasks, whose output the attempt can read.
+        # The records of finished tasks, whose output the attempt can read.
+        history = _history(plan, stores)
     if job is not None:
         plan, code = _with_code(plan, code, job.compiled(reducers=plan.given_reducers), history)
     if plan.resume is None:
@@ -66,7 +67,8 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
     # Keep the submitted files, archives and requirements, since they may have come from the command line.
     job = replace(job, files=(), archives=(), requirements=())
     submitted_code = open_code(code)
-    snapshot = snapshot_of(job)  # The new code and the global values that it uses.
+    # The new code and the global values that it uses.
+    snapshot = snapshot_of(job)
     bundle = open_code(pack_job(job, snapshot=snapshot, in_place=True))
     code = pack_code(replace(bundle, files=submitted_code.files, requirements=submitted_code.requirements, versions={}))
     if plan.resume is not None:

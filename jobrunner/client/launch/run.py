@@ -165,7 +165,8 @@ def expecting_run(
                 from jobrunner.cluster.idle_cluster import cluster_cache
                 from jobrunner.cluster.prefork import InheritedState, early_fork_server
 
-            with planning_lock():  # The workers inherit the working directory.
+            # The workers inherit the working directory.
+            with planning_lock():
                 cluster_cache.stop_if_stale()
                 if not cluster_cache.has_cluster:
                     stack.enter_context(
@@ -292,7 +293,8 @@ def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> O
     from jobrunner.engine.shipping.packing.hash_calls import warn_of_other_hash_seed
 
     limited = with_limits(launch.load_settings(), workers=launch.options.get("workers"), slots=options["slots"])
-    request = launch.load_job()  # The job's module may call `ray.init()`.
+    # The job's module may call `ray.init()`.
+    request = launch.load_job()
     warn_of_other_hash_seed(request.graph)
     # Threads must not connect at the same time.
     with planning_lock():
@@ -360,7 +362,8 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
     # The workers inherit the working directory.
     with planning_lock():
         shares_hash_seed = launch.shares_hash_seed()
-        inherited_state = None  # The environment, working directory and so on. If None, the cluster is not kept.
+        # The environment, working directory and so on. If None, the cluster is not kept.
+        inherited_state = None
         if launch.keeps_cluster and not shares_hash_seed and IN_TASK not in os.environ:
             inherited_state = next_inherited_state()
 

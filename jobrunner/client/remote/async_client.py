@@ -16,7 +16,8 @@ from jobrunner.protocol.run_options import SubmitOptions
 from jobrunner.support.public_calls import private_constructor
 from jobrunner.support.settings.structs import Settings
 
-_WAIT_S = 1.0  # How long a thread may go on waiting for a job after its task was cancelled.
+# How long a thread may go on waiting for a job after its task was cancelled.
+_WAIT_S = 1.0
 
 
 class AsyncClient:

@@ -36,7 +36,9 @@ T = TypeVar("T")
 
 _CLOSE_TIMEOUT_S = 2.0
 _WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
-_SIGNAL_POLL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
+
+# Polling interval, since a signal delivered just before a wait does not interrupt it.
+_SIGNAL_POLL_S = 0.2
 
 
 class ClusterConnection:
@@ -214,7 +216,8 @@ class BackgroundTask(Generic[T]):
 
     def cancel(self) -> None:
         if self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # The loop is closed.
+            # The loop is closed.
+            with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._cancel_task)
 
     def wait(self, timeout_s: float) -> None:
@@ -269,7 +272,8 @@ def read_token(path: Path) -> str:
 
 def with_ca_beside(token_file: Path | str | None, token: str, settings: Settings) -> Settings:
     """Return settings in which `cluster.tls_ca` defaults to the `ca.pem` beside the file of a personal token."""
-    if not token_file or claims_of(token) is None or settings.cluster.tls_ca:  # The cluster token has no claims.
+    # The cluster token has no claims.
+    if not token_file or claims_of(token) is None or settings.cluster.tls_ca:
         return settings
     path = Path(token_file).absolute().with_name("ca.pem")
     if not path.is_file():

@@ -50,14 +50,24 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
-CLEAN_UP_S = 10.0  # How long to wait for a job's cleanup before checking whether a worker is still running it.
-_CLEAN_UP_INTERVALS_MAX = 360  # Each lasts CLEAN_UP_S, so a running cleanup gets one hour.
+
+# How long to wait for a job's cleanup before checking whether a worker is still running it.
+CLEAN_UP_S = 10.0
+
+# Each lasts CLEAN_UP_S, so a running cleanup gets one hour.
+_CLEAN_UP_INTERVALS_MAX = 360
+
 _CLEAN_UP_ATTEMPTS_MAX = 2
-_UNREACHABLE_VERSION = (1 << 63) - 1  # No job's status reaches this version, so WaitJob waits for the job to finish.
+
+# No job's status reaches this version, so WaitJob waits for the job to finish.
+_UNREACHABLE_VERSION = (1 << 63) - 1
+
 _SLOW_SETUP_S = 1.0
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
-_RECORD_BYTES_MAX = 200  # Longer records are truncated in error messages.
+
+# Longer records are truncated in error messages.
+_RECORD_BYTES_MAX = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +263,8 @@ class JobHandle(NoPublicConstructor):
         `task` restricts the list to one task, and `failed_only` to unsuccessful attempts.
         """
         pages = self._connection.pages(GetAttempts(self.id, task, failed_only), AttemptList)
-        attempts = {info.attempt: info for page in pages for info in page.attempts}  # Two pages may share an attempt.
+        # Two pages may share an attempt.
+        attempts = {info.attempt: info for page in pages for info in page.attempts}
         return sorted(attempts.values(), key=lambda info: info.token)
 
     def history(self, task: TaskId | None = None) -> JobHistory:
@@ -380,7 +391,8 @@ def job_warnings(status: JobStatus) -> Iterator[str]:
 
 def add_resume_note(error: BaseException, command: str = "") -> None:
     """Add a note to `error` on how to resume the job. `command` is the submitting command, as `status` shows it."""
-    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):  # These commands have no --resume.
+    # These commands have no --resume.
+    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):
         error.add_note(_resume_note(command))
 
 

@@ -48,7 +48,9 @@ OnInDoubt = Callable[["Lock"], None]
 
 _LONG_POLL_MS = 5_000
 _POLL_S = 0.02
-_WITHDRAW_TIMEOUT_S = 2.0  # After this timeout, leaving the wait queue continues in the background.
+
+# After this timeout, leaving the wait queue continues in the background.
+_WITHDRAW_TIMEOUT_S = 2.0
 
 
 class LockHandle:
@@ -297,7 +299,8 @@ class Lock(_LockBase):
             self._connection.run(self._handle.acquire(self._on_change))
         except Exception:
             raise
-        except BaseException:  # Ctrl-C may race with the grant.
+        except BaseException:
+            # Ctrl-C may race with the grant.
             self._connection.spawn(self._handle.release())
             raise
 
@@ -461,7 +464,8 @@ class AsyncLock(_LockBase):
                 raise self._handle.lost_while_held_error()
             return
         cancelled_by_others = body is not None and body.uncancel() > self._earlier_cancel_count
-        self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
+        # Not awaited: the masters are unresponsive.
+        self._connection.spawn(self._handle.release())
         if not cancelled_by_others and (error_type is None or issubclass(error_type, asyncio.CancelledError)):
             raise lock_error from error
 

@@ -10,13 +10,16 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import JobrunnerError
 
 _ROWS = 20
-_CHARS_MAX = 200  # Longer values are truncated.
+
+# Longer values are truncated.
+_CHARS_MAX = 200
 
 
 def notebook_progress() -> Callable[[JobStatus], None] | None:
     """Return a callback that updates a progress display in the current cell, or None outside a notebook."""
     ipython = sys.modules.get("IPython")
-    if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):  # A terminal has no kernel.
+    # A terminal has no kernel.
+    if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
         return None
     display = ipython.display.display
     display_handle = None
@@ -58,7 +61,8 @@ def output_html(status: JobStatus) -> str | None:
         if output.job != status.id:
             return None
         table = output.arrow().head(_ROWS)
-    except (JobrunnerError, OSError, ValueError):  # Arrow's errors are ValueErrors.
+    except (JobrunnerError, OSError, ValueError):
+        # Arrow's errors are ValueErrors.
         return None
     records = sum(part.records for part in output.parts)
     caption = f"{min(_ROWS, records)} of {records} rows in {status.output}"

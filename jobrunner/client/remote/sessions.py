@@ -165,7 +165,8 @@ class LockSession:
             self._notify_locks()
 
     def _notify_locks(self) -> None:
-        for on_change in list(self._locks.values()):  # A callback may remove its lock.
+        # A callback may remove its lock.
+        for on_change in list(self._locks.values()):
             on_change()
 
     def _stop(self) -> None:

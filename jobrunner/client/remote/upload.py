@@ -42,8 +42,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CHUNK_BYTES = 1 << 18  # Blobs are uploaded in chunks of this size, one per log entry.
-_SMALL_BLOB_BYTES = _CHUNK_BYTES // 16  # Blobs up to this size are sent with the job, which saves a round trip.
+# Blobs are uploaded in chunks of this size, one per log entry.
+_CHUNK_BYTES = 1 << 18
+
+# Blobs up to this size are sent with the job, which saves a round trip.
+_SMALL_BLOB_BYTES = _CHUNK_BYTES // 16
+
 _SUBMIT_TRIES = 3
 
 

@@ -13,7 +13,8 @@ from jobrunner.protocol.rpc.tls import client_certificates, client_context
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.logs.capture import log_directory
 
-_FALLBACKS_MAX = 2  # The number of other workers to ask for the log of an unreachable worker.
+# The number of other workers to ask for the log of an unreachable worker.
+_FALLBACKS_MAX = 2
 
 
 class WorkerFiles(msgspec.Struct, frozen=True):
@@ -27,7 +28,8 @@ class WorkerFiles(msgspec.Struct, frozen=True):
         if not address:
             raise OSError("no worker")
         scheme = "http"
-        handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]  # A proxy would see the token.
+        # A proxy would see the token.
+        handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
         if certificates := client_certificates(self.settings.cluster):
             scheme = "https"
             handlers.append(urllib.request.HTTPSHandler(context=client_context(certificates)))

@@ -165,7 +165,8 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         if snapshot and loaded.commit and snapshot.was_rolled_back(*loaded.commit):
             logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
 
-    links = dict[str, set[str]]()  # For each canonical path, the paths with symbolic links that lead to it.
+    # For each canonical path, the paths with symbolic links that lead to it.
+    links = dict[str, set[str]]()
     for listing in listings.values():
         for url, paths in listing.links.items():
             links.setdefault(url, set()).update(paths)
@@ -313,7 +314,8 @@ def _moved_urls(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[
             file = by_path[path]
             if not block[key].change_in(file):
                 moved.add(file.url)
-            elif key == path or not exists(key):  # Otherwise a link such as `latest` now points to a new file.
+            # Otherwise a link such as `latest` now points to a new file.
+            elif key == path or not exists(key):
                 copied.add(file.url)
     if replaced := sorted(copied - moved):
         reason = "have taken the paths of loaded files, but count as new because their sizes or times differ"

@@ -161,7 +161,10 @@ def _convert_format_errors(format: InputFormat) -> Iterator[None]:
 
 
 _WARNINGS_MAX = 5
-_CHECKSUM_BYTES_MAX = 64 << 20  # The most bytes to checksum in each output. `jobrunner verify` has no limit.
+
+# The most bytes to checksum in each output. `jobrunner verify` has no limit.
+_CHECKSUM_BYTES_MAX = 64 << 20
+
 _OVERRIDE_HINT = "to read the files as they are, use --set input.directory_checks=warn"
 
 # Each named group matches the marker entry of one type of directory.
@@ -424,7 +427,8 @@ class _Checker:
             root = url
         elif OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url):
             root = parent
-            tolerated.append(PermissionError)  # Permissions may cover only the input.
+            # Permissions may cover only the input.
+            tolerated.append(PermissionError)
         else:
             return
         with contextlib.suppress(*tolerated), open_input(f"{root}/{SUCCESS}") as file:

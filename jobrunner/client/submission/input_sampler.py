@@ -29,13 +29,23 @@ from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.spec.params import Params
 from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInput, file_bytes
 
-SAMPLES = 128  # The number of input ranges to sample. With more reducers, there is one range for each reducer.
+# The number of input ranges to sample. With more reducers, there is one range for each reducer.
+SAMPLES = 128
+
 SAMPLE_BYTES = 16_384
-SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
+
+# Records per sample, unless there are few samples for many reducers.
+SAMPLE_ROWS_MAX = 2_000
+
 _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PARTITION` for each reducer.
 _KEYS_PER_PARTITION = 2 * SAMPLE_KEYS_PER_PARTITION
-_KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
-_KEY_OVERHEAD_BYTES = 48  # Approximate memory of a bytes object and its list entry, without the data.
+
+# The total size of the sampled keys. Larger samples are downsampled evenly.
+_KEY_BYTES_MAX = 256 << 20
+
+# Approximate memory of a bytes object and its list entry, without the data.
+_KEY_OVERHEAD_BYTES = 48
+
 # An unsplittable file is costly to open, so with many reducers, only one file is sampled per this many partitions.
 _PARTITIONS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PARTITION
 
@@ -68,7 +78,8 @@ def sample_cuts(
             task.write_named = lambda name, row: None
             # Whatever `setup_slot()` loads is released after the block.
             with running(task), new_slot():
-                bad_records = BadRecords(plan, quiet=True)  # The tasks report bad records.
+                # The tasks report bad records.
+                bad_records = BadRecords(plan, quiet=True)
                 sample = _SampledInput(plan, files, ranges, rows_max, task, bad_records)
                 runner = MapRunner(sample, prepare_map(functions), task, name="sample")
                 keys = _downsample(_mapped_keys(runner), reducers)

@@ -56,7 +56,8 @@ def clean_up_leftovers(
         active_jobs = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
         inactive_jobs = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active_jobs]
         deleted = [other for other in inactive_jobs if _delete_if_ended(location, other)]
-        if deleted:  # Their unfinished uploads are gone too.
+        if deleted:
+            # Their unfinished uploads are gone too.
             leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
     except (JobrunnerError, OSError) as error:
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)

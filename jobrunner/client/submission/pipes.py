@@ -60,7 +60,8 @@ def store_pipe(url: str, spools: BlobSpools) -> str:
             chunks = _chunks(url, is_stdin=name == _STDIN)
         try:
             spool.append(chunks)
-        except (OSError, ValueError) as error:  # A closed stream raises ValueError.
+        except (OSError, ValueError) as error:
+            # A closed stream raises ValueError.
             raise SpecError(f"input: {name} cannot be read: {getattr(error, 'strerror', None) or error}") from error
         spool.finish()
     return name
@@ -79,7 +80,8 @@ def _open_pipe(url: str, *, is_stdin: bool) -> AbstractContextManager[BinaryIO]:
         raise SpecError(
             f"cannot read the input {url}, because this program has no standard input; pass a list as items="
         )
-    return nullcontext(sys.stdin.buffer)  # Do not close standard input.
+    # Do not close standard input.
+    return nullcontext(sys.stdin.buffer)
 
 
 def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:
@@ -92,5 +94,6 @@ def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:
             if chunk is None:
                 raise OSError("it is in non-blocking mode; pipe it through cat")
             yield chunk
-            if not chunk or (stream.isatty() and len(chunk) < CHUNK_BYTES):  # A terminal reports EOF only once.
+            # A terminal reports EOF only once.
+            if not chunk or (stream.isatty() and len(chunk) < CHUNK_BYTES):
                 return

@@ -78,7 +78,9 @@ logger = logging.getLogger(__name__)
 
 _REDUCERS_MAX = 1_000_000
 _JOB_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,200}")
-_machine_bytes = cache(machine_bytes)  # Reading the cgroup limits takes 10% of the time to submit a small job.
+
+# Reading the cgroup limits takes 10% of the time to submit a small job.
+_machine_bytes = cache(machine_bytes)
 
 
 def make_request(job: JobDefinition, *, command: str | None = None, **arguments: Unpack[SubmitOptions]) -> JobRequest:
@@ -177,7 +179,8 @@ def prepare(
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffle = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
-    if graph.has_reduce and in_place and not is_small_query:  # Local workers use the same settings.
+    # Local workers use the same settings.
+    if graph.has_reduce and in_place and not is_small_query:
         shuffle = msgspec.structs.replace(shuffle, slot_bytes=_slot_bytes(settings, slots()))
     if graph.has_reduce and not request.options["reducers"]:
         shuffle = msgspec.structs.replace(shuffle, slots=planned_slots())
@@ -308,7 +311,8 @@ def _dataset_name(graph: JobGraph, output: str) -> str:
         return ""
     script = Path(getattr(sys.modules["__main__"], "__file__", None) or "dataset")
     name = script.parent.name if script.stem == "__main__" else script.stem
-    if graph.logical_plan is not None:  # Otherwise the output is temporary.
+    # Otherwise the output is temporary.
+    if graph.logical_plan is not None:
         name += f":{Path(shown_url(output)).name}"
     return re.sub(r"[^\w.:=-]", "_", name)[:200]
 
@@ -445,7 +449,8 @@ def _resumption(
     work = None
     if options["resume"]:
         work = stores(request.user, output) if stores else ClusterStores()
-    scope = scope_for(request.user, output, request.name)  # The name prefix under which resumable work is stored.
+    # The name prefix under which resumable work is stored.
+    scope = scope_for(request.user, output, request.name)
     return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])
 
 
@@ -604,5 +609,6 @@ def _with_split_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     from jobrunner.data.storage.locations import locate_files
     from jobrunner.engine.planner.locations import with_locations
 
-    extents = locate_files(built.plan.inputs)  # The hosts that store each range of the files, for locality.
+    # The hosts that store each range of the files, for locality.
+    extents = locate_files(built.plan.inputs)
     return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)

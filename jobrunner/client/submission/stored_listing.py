@@ -28,6 +28,7 @@ def with_stored_listing(plan: JobPlan, spools: BlobSpools) -> JobPlan:
         splits=store("<splits>", pack_records(records)),
         whole=store("<list of files>", [encode_listing(plan)]),
         journal=journal,
-        path_files=plan.path_files,  # One file of each input path, with which workers check their access.
+        # One file of each input path, with which workers check their access.
+        path_files=plan.path_files,
     )
     return replace(plan, listing=listing)

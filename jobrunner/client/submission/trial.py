@@ -40,7 +40,8 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     from jobrunner.engine.planner.build import input_plans
 
     first_splits = []
-    last_records = []  # For each source, how many records to read from the last of its splits.
+    # For each source, how many records to read from the last of its splits.
+    last_records = []
     plans = input_plans(request.graph, division.section)
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
         batches = traits_of(source.map).takes == "batches"
@@ -70,7 +71,8 @@ def _count_records(
                 parts = reader.batches() if batches else reader
                 for _ in parts:
                     pass
-    except Exception as error:  # A custom format is user code.
+    except Exception as error:
+        # A custom format is user code.
         if isinstance(error, JobrunnerError):
             reason = error.message
         else:

@@ -52,7 +52,9 @@ _CERTIFICATES = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem
 _FINAL_STATUSES = frozenset(error.exit_status for error in (SpecError, CorruptData, StorageFailed, LogTooNew))
 _BACKOFF = Backoff(first_s=0.1, max_s=5.0)
 _STOP_GRACE_S = 5.0  # Grace period between SIGTERM and SIGKILL.
-_LOG_BYTES_MAX = 16 << 20  # The total size of the logs that a worker returns after a failed job.
+
+# The total size of the logs that a worker returns after a failed job.
+_LOG_BYTES_MAX = 16 << 20
 
 # --- files -----------------------------------------------------------------------------------------------------------
 
@@ -209,7 +211,8 @@ class _DaemonProcess:
                 self._stopping.wait(_BACKOFF.pause_s(quick_exits))
             _, _, last_line = self.log.read_text(errors="replace").strip().rpartition("\n")
             self.ended.set_result(f"it exited with status {self._status}: {last_line}")
-        except OSError as error:  # Its directory has been deleted.
+        except OSError as error:
+            # Its directory has been deleted.
             self.ended.set_result(str(error))
 
     def _run(self, directory: Path, environment: Mapping[str, str]) -> int:

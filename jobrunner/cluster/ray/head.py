@@ -35,10 +35,14 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
 from jobrunner.support.system.portability import cpu_count, process_alive, process_start_time
 
-ProtobufMessage = Any  # Their classes are created at run time.
+# Their classes are created at run time.
+ProtobufMessage = Any
+
 UV_HOOK_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 
-_START_TIMEOUT_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
+# Shortest startup timeout for a new Ray head, allowing for a busy machine.
+_START_TIMEOUT_S_MIN = 120.0
+
 _STOP_GRACE_S = 20.0
 _POLL_S = 0.05
 _STATUS_TIMEOUT_S = 10
@@ -65,7 +69,9 @@ def connect(address: str, settings: Settings, *, required: bool = True) -> bool:
     ray = import_ray()
     if ray.is_initialized():
         return True
-    if not is_reachable(address, settings):  # Ray's client would retry for minutes.
+
+    # Ray's client would retry for minutes.
+    if not is_reachable(address, settings):
         if not required:
             return False
         raise Unavailable(f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?")
@@ -75,7 +81,8 @@ def connect(address: str, settings: Settings, *, required: bool = True) -> bool:
         if not required:
             return False
         reason = first_line(error)
-        if reason.startswith("Version mismatch"):  # The other lines have the versions.
+        # The other lines have the versions.
+        if reason.startswith("Version mismatch"):
             reason = " ".join(str(error).split())
         raise Unavailable(f"cannot reach a Ray cluster at {address}: {reason}") from None
     return True
@@ -85,7 +92,8 @@ def _init(address: str, settings: Settings, **options: object) -> None:
     """Call ray.init(), but keep this process's SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
     # Ray puts the working directory on the module search path of every actor.
-    safe_directory = chdir("/") if other_writers(os.curdir) else nullcontext()  # Other users could plant code there.
+    # Other users could plant code there.
+    safe_directory = chdir("/") if other_writers(os.curdir) else nullcontext()
     try:
         with redirect_stdout(sys.stderr), safe_directory:
             import_ray().init(
@@ -137,7 +145,8 @@ def connect_for_job(address: str, settings: Settings) -> bool:
             try:
                 with _without_uv_hook():
                     _init("local", settings, num_cpus=_cpus_of_new_ray(settings), include_dashboard=False)
-            except Exception as error:  # Ray also raises plain Exception.
+            except Exception as error:
+                # Ray also raises plain Exception.
                 raise Unavailable(f"Ray did not start: {first_line(error)}") from error
             _started_node_ids.add(ray.get_runtime_context().get_node_id())
     elif ray.util.client.ray.is_connected():
@@ -304,7 +313,8 @@ def _local_address() -> str:
     import_ray()
     utils = importlib.import_module("ray._private.utils")
     from_environment = os.environ.get("RAY_ADDRESS", "")
-    if from_environment == "auto" or from_environment.startswith(("http://", "https://")):  # HTTP is for `ray job`.
+    # HTTP is for `ray job`.
+    if from_environment == "auto" or from_environment.startswith(("http://", "https://")):
         from_environment = ""
 
     # Any user can create Ray's address file in /tmp.

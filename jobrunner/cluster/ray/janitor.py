@@ -25,7 +25,10 @@ _DELETE_SCRIPT = 'test -e "$0" && sleep 1 && find "$0" -type d -exec chmod u+w {
 _DELETE_UNLESS_TAKEN_SCRIPT = f'mark=$1; shift; test -e "$mark" && "$@"; test -e "$mark" || exit; {_DELETE_SCRIPT}'
 _SUCCESSOR_TIMEOUT_S = 300.0
 _CONNECT_TIMEOUT_S = 5.0
-_ACTOR_EXIT_S = 2.0  # How long Ray takes to stop a dead driver's actors and their tasks.
+
+# How long Ray takes to stop a dead driver's actors and their tasks.
+_ACTOR_EXIT_S = 2.0
+
 _TRIES = 15
 
 

@@ -85,7 +85,8 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
         start_masters(cluster)
         for problem in wait_until_ready(cluster):
             raise problem
-        _start_scaler(cluster)  # The actor that adds and removes workers as demand changes.
+        # The actor that adds and removes workers as demand changes.
+        _start_scaler(cluster)
 
         warnings = []
         current = cluster.settings()
@@ -170,7 +171,8 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
     ref = placement.ray_ref(cluster)
     settings = cluster.settings()
     if address and address != ref.address:
-        _record_head(ref, address, pid=0)  # The same nodes have a new head.
+        # The same nodes have a new head.
+        _record_head(ref, address, pid=0)
     if ref.head_pid and not connect(ref.address, settings, required=False):
         address, head_pid = find_or_start(cluster.path, "", settings)
         _record_head(ref, address, head_pid)
@@ -206,7 +208,8 @@ def _refresh_statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
     statuses = placement.call_actors(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
     if cluster.file.masters:
         record_masters(cluster, statuses)
-        with contextlib.suppress(OSError):  # The directory may be read-only for this user.
+        # The directory may be read-only for this user.
+        with contextlib.suppress(OSError):
             cluster.write()
     return {name: statuses.get(name) for name in actors}
 

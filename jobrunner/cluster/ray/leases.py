@@ -17,8 +17,12 @@ from jobrunner.cluster.ray.nodes import PendingRequest, RayBundle, RayNode, Reso
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.backoff import Backoff
 
-_CHECK_INTERVAL_S = 1.0  # Ray updates its list of pending requests this often.
-_LINGER_S = 2.0  # A turn outlasts its claims by this long, since a tenant's requests often follow each other.
+# Ray updates its list of pending requests this often.
+_CHECK_INTERVAL_S = 1.0
+
+# A turn outlasts its claims by this long, since a tenant's requests often follow each other.
+_LINGER_S = 2.0
+
 # How long a turn lasts once the slots have gone back. It grows while a claimant never stops asking, because every slot
 # that changes hands has to load its code and models again.
 _TURN = Backoff(first_s=10.0, max_s=60.0)

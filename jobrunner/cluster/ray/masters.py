@@ -31,9 +31,14 @@ from jobrunner.support.errors import JobrunnerError, Unavailable
 logger = logging.getLogger(__name__)
 
 _CALL_TIMEOUT_S = 5.0
-_RESTART_TIMEOUT_S = 60.0  # An actor that is silent for longer, although its node is alive, counts as lost.
+
+# An actor that is silent for longer, although its node is alive, counts as lost.
+_RESTART_TIMEOUT_S = 60.0
+
 _BACKOFF = Backoff(first_s=1.0, max_s=30.0)
-_NODE_CHARS = 12  # An actor's name includes this many trailing characters of its node's id.
+
+# An actor's name includes this many trailing characters of its node's id.
+_NODE_CHARS = 12
 
 
 def choose_node(nodes: Mapping[str, RayNode], occupied: Sequence[str]) -> str | None:
@@ -125,7 +130,8 @@ def _start_first_masters(cluster: ClusterDir) -> None:
 
     results_of([actor.create.remote(ClusterFiles.read(cluster)) for actor in actors])
     for daemon in cluster.file.masters:
-        daemon.founded = True  # Its directory has been created.
+        # Its directory has been created.
+        daemon.founded = True
     cluster.write()
 
 
@@ -173,7 +179,8 @@ class MasterReplacer:
             try:
                 asyncio.run(self._repair())
                 failures = 0
-            except Exception as error:  # Ray raises various errors while its head is down.
+            except Exception as error:
+                # Ray raises various errors while its head is down.
                 logger.warning("cannot check the masters: %s", error, exc_info=not isinstance(error, JobrunnerError))
                 failures += 1
 

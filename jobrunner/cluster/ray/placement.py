@@ -22,11 +22,15 @@ from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
 from jobrunner.support.settings.structs import RaySection, Settings
 
-Actor = Any  # Ray creates the methods of a handle at run time.
+# Ray creates the methods of a handle at run time.
+Actor = Any
+
 ActorCall = Any  # An ObjectRef.
 _Key = TypeVar("_Key")
 _CALL_TIMEOUT_S = 120.0
-TLS_DIRECTORY = "generated-tls"  # This directory gets overwritten, so it has a name that users are unlikely to pick.
+
+# This directory gets overwritten, so it has a name that users are unlikely to pick.
+TLS_DIRECTORY = "generated-tls"
 
 
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
@@ -46,7 +50,9 @@ def check_section(section: RaySection) -> None:
         raise SpecError(f"ray.directory may contain only {{node}} and {{uid}}, but is {section.directory!r}") from None
     if not node_directory(section.directory, "node").is_absolute():
         raise SpecError(f"ray.directory must be an absolute path, not {section.directory!r}")
-    with contextlib.suppress(OSError):  # Each node checks its own directory too.
+
+    # Each node checks its own directory too.
+    with contextlib.suppress(OSError):
         check_daemon_directory(node_directory(section.directory, "node") / "daemon")
     _check_packages(json_setting(section, "runtime_env"))
 
@@ -174,7 +180,8 @@ def actors_of(cluster: ClusterDir, role: str) -> dict[str, Actor]:
     actors = {}
     for name in sorted(entry["name"] for entry in ray.util.list_named_actors(all_namespaces=True)):
         if name.startswith(_prefix(cluster)) and f"-{role}-" in name:
-            with contextlib.suppress(ValueError):  # The actor has exited in the meantime.
+            # The actor has exited in the meantime.
+            with contextlib.suppress(ValueError):
                 actors[name] = ray.get_actor(name, namespace=namespace)
     return actors
 

@@ -38,10 +38,18 @@ _PENDING_MIN = 64
 # worker has joined, or for this long, there are only a few reservations.
 _FIRST_RESERVATIONS = 2
 _FIRST_WORKER_S = 30.0
-_REFUSAL_KEPT_S = 120.0  # How long a kind of slot stays unavailable after the wait for it has ended.
-_UNUSED_S = 2.0  # A slot that is idle for this long is not just between two tasks.
-_GPU_IDLE_S = 1.0  # How long an idle GPU slot is kept: just long enough to run the commit after a job's last stage.
-_WORKER_IDLE_S = 2.0  # A worker without slots stays this long, since a later stage may need it again.
+
+# How long a kind of slot stays unavailable after the wait for it has ended.
+_REFUSAL_KEPT_S = 120.0
+
+# A slot that is idle for this long is not just between two tasks.
+_UNUSED_S = 2.0
+
+# How long an idle GPU slot is kept: just long enough to run the commit after a job's last stage.
+_GPU_IDLE_S = 1.0
+
+# A worker without slots stays this long, since a later stage may need it again.
+_WORKER_IDLE_S = 2.0
 
 
 class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):

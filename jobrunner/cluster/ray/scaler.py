@@ -56,7 +56,10 @@ from jobrunner.support.system.files import remove_tree
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
-_FAST_POLL_S = 0.03  # Used for _FAST_POLL_PERIOD_S after a change, when tasks are probably waiting for the scaler.
+
+# Used for _FAST_POLL_PERIOD_S after a change, when tasks are probably waiting for the scaler.
+_FAST_POLL_S = 0.03
+
 _FAST_POLL_PERIOD_S = 2.0
 _LIST_NODES_INTERVAL_S = 1.0
 _CALL_TIMEOUT_S = 10.0
@@ -64,8 +67,13 @@ _RETRY = Backoff(first_s=1.0, max_s=60.0)
 _RESTART = Backoff(first_s=0.2, max_s=30.0)
 _FAILED_STARTS_MAX = 3
 _START_TIMEOUT_S_MAX = 3_600.0
-_FAILED_NODE_S = 60.0  # How long a node is avoided after a worker has failed to start there.
-_RESTARTS_MAX = 10  # How often in a row a worker's killed actor is replaced before the worker has joined again.
+
+# How long a node is avoided after a worker has failed to start there.
+_FAILED_NODE_S = 60.0
+
+# How often in a row a worker's killed actor is replaced before the worker has joined again.
+_RESTARTS_MAX = 10
+
 _DEFAULT_PLANNED_SLOTS = 16  # For a Ray cluster that has no CPUs yet.
 _MEMORY_BYTES_MIN = 512 << 20
 _REASON_CHARS_MAX = 1000
@@ -199,7 +207,8 @@ class Scaler:
                 asyncio.run(self._scale())
             except RayDisconnected:
                 return
-            except Exception as error:  # Ray raises various errors while its head is down.
+            except Exception as error:
+                # Ray raises various errors while its head is down.
                 if not self._stopping.wait(_RETRY.first_s):
                     logger.warning("cannot scale: %s", error, exc_info=not isinstance(error, JobrunnerError | RayError))
 
@@ -359,7 +368,8 @@ class Scaler:
 
             try:
                 result = ray.get(call)
-            except ActorUnschedulableError:  # Its node is leaving, or none is large enough yet.
+            except ActorUnschedulableError:
+                # Its node is leaving, or none is large enough yet.
                 self._pool.lost(member)
                 self._failures[member.request] = _StartFailure(retry_at=now + _RETRY.first_s)
             except RayError as error:
@@ -435,7 +445,8 @@ class Scaler:
             elif now >= self._failures.get(member.request, _StartFailure()).retry_at:
                 try:
                     self._reserve(member)
-                except (ValueError, TypeError) as error:  # Ray rejects the amounts, labels or runtime environment.
+                except (ValueError, TypeError) as error:
+                    # Ray rejects the amounts, labels or runtime environment.
                     self._fail(member, describe_error(error), now)
 
     def _reserve(self, reservation: SlotReservation) -> None:
@@ -568,7 +579,8 @@ class Scaler:
 
 
 async def _send_ignoring_refusal(masters: MasterClient, message: msgspec.Struct) -> None:
-    with contextlib.suppress(Refused):  # The worker has just left, or has joined again.
+    # The worker has just left, or has joined again.
+    with contextlib.suppress(Refused):
         await masters.call(message, deadline_s=_CALL_TIMEOUT_S)
 
 

@@ -98,7 +98,10 @@ _PUBLICATIONS_OF_SCHEMA = """
 SELECT pubname FROM pg_publication_namespace JOIN pg_publication p ON p.oid = pnpubid
     JOIN pg_namespace n ON n.oid = pnnspid
 WHERE nspname = $1"""
-_SCHEMA_PUBLICATIONS_VERSION = 150_000  # PostgreSQL 15 added publications of whole schemas.
+
+# PostgreSQL 15 added publications of whole schemas.
+_SCHEMA_PUBLICATIONS_VERSION = 150_000
+
 _SUBSCRIBERS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput'"
 _TERMINATE_STALLED = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -320,7 +323,8 @@ class TableStaging:
         columns = "token bigint, position integer, data bytea NOT NULL, PRIMARY KEY (token, position)"
         with self._session() as session, session.transaction():
             session.run(f"CREATE UNLOGGED TABLE IF NOT EXISTS {self._sql} ({columns})")
-            session.run(f"ALTER TABLE {self._sql} ALTER data SET STORAGE EXTERNAL")  # The data is compressed already.
+            # The data is compressed already.
+            session.run(f"ALTER TABLE {self._sql} ALTER data SET STORAGE EXTERNAL")
 
     def exists(self) -> bool:
         with self._session() as session:

@@ -241,7 +241,8 @@ class DatabaseJob:
         staging = session.staging(self.job)
 
         # PostgreSQL empties an unlogged table when it recovers from a crash, so a finished part may be gone.
-        sizes = staging.sizes()  # By the fencing token of the attempt that wrote each part.
+        # By the fencing token of the attempt that wrote each part.
+        sizes = staging.sizes()
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
                 raise self._lost_rows_error(winner)

@@ -11,7 +11,9 @@ from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlo
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 
-JOBS = "_jobrunner_jobs"  # The bookkeeping table, with a row for each running or committed job.
+# The bookkeeping table, with a row for each running or committed job.
+JOBS = "_jobrunner_jobs"
+
 RESERVED_PREFIX = "_jobrunner_"
 
 T = TypeVar("T")

@@ -108,7 +108,8 @@ class SqliteSession(DatabaseSession):
             raise self.cascade_error(dependents[0][0])
 
     def check_replication(self) -> None:
-        pass  # SQLite has no replication.
+        # SQLite has no replication.
+        pass
 
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
         # The transaction has locked the whole file.
@@ -129,7 +130,8 @@ class SqliteSession(DatabaseSession):
         for (index,) in self.execute('SELECT name FROM pragma_index_list($1) WHERE "unique" AND NOT partial', table):
             key = self.execute("SELECT coalesce(name, ''), coll FROM pragma_index_xinfo($1) WHERE key", index)
             indexes.append({name: f"{quoted(name)} COLLATE {quoted(collation)}" for name, collation in key})
-        primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)  # A rowid key has no index.
+        # A rowid key has no index.
+        primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)
         return [*indexes, {name: quoted(name) for (name,) in primary}]
 
     def sort_term(self, value: str, column: TargetColumn) -> str:
@@ -202,7 +204,8 @@ class DirectoryStaging:
     def sizes(self) -> dict[int, int]:
         sizes = {}
         for name in filter(str.isdecimal, os.listdir(self.location)):
-            with contextlib.suppress(FileNotFoundError):  # A losing attempt has deleted it.
+            # A losing attempt has deleted it.
+            with contextlib.suppress(FileNotFoundError):
                 sizes[int(name)] = os.path.getsize(f"{self.location}/{name}")
         return sizes
 

@@ -25,9 +25,14 @@ from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import Refused
 from jobrunner.support.failpoints import failpoint
 
-_BUFFER_BYTES = 1 << 18  # Larger writes bypass the buffer.
-_SYNCS_MAX = 8  # The number of local files that may be syncing in the background.
-_UPLOAD_BYTES_MAX = 32 << 20  # The total size of background uploads. A single file may exceed it.
+# Larger writes bypass the buffer.
+_BUFFER_BYTES = 1 << 18
+
+# The number of local files that may be syncing in the background.
+_SYNCS_MAX = 8
+
+# The total size of background uploads. A single file may exceed it.
+_UPLOAD_BYTES_MAX = 32 << 20
 
 
 class OutputWriter:
@@ -203,7 +208,8 @@ class DirectoryAttempt(AttemptFiles):
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         assert not self._is_sealed and is_part_name(file_name), file_name
-        path = os.path.join(self.path, hidden_name(file_name))  # A name that globs such as *.csv do not match.
+        # A name that globs such as *.csv do not match.
+        path = os.path.join(self.path, hidden_name(file_name))
         try:
             sink = self._disk.open_new(path)
         except FileNotFoundError as error:

@@ -19,7 +19,8 @@ from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.spec.plan_values import FileMode
 from jobrunner.support.spelling import option
 
-_ANY_JOB = job_id_from_number(0)  # For checking path lengths; all job ids are equally long.
+# For checking path lengths; all job ids are equally long.
+_ANY_JOB = job_id_from_number(0)
 
 
 def canonical_output(url: str) -> str:
@@ -39,7 +40,8 @@ def check_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> str:
     `inputs` are files, directories, globs and URLs, either as the user gave them or as listed.
     """
     output = canonical_output(url)
-    staging_paths(output, _ANY_JOB)  # Raises if the staging directory's name would be too long.
+    # Raises if the staging directory's name would be too long.
+    staging_paths(output, _ANY_JOB)
     check_placement(output, inputs)
     _check_existing(output, mode)
     return output

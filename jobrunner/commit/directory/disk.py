@@ -23,13 +23,19 @@ from jobrunner.support.system.files import name_in_errors
 
 T = TypeVar("T")
 
-_OCCUPIED_ERRORS = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})  # The rename's target is in use.
+# The rename's target is in use.
+_OCCUPIED_ERRORS = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})
+
 PERMANENT_ERRORS = frozenset(
     {errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EXDEV,
      errno.ENAMETOOLONG,
-     errno.EIO}  # After a failed fsync, the next one may succeed even though the data was lost.
+     # After a failed fsync, the next one may succeed even though the data was lost.
+     errno.EIO}
 )  # fmt: skip
-BACKGROUND_SYNC_BYTES = 1 << 25  # Start a background sync after this many bytes.
+
+# Start a background sync after this many bytes.
+BACKGROUND_SYNC_BYTES = 1 << 25
+
 _ROUNDS_MAX = 1000  # Retry limit for deleting a tree that other processes are modifying.
 
 
@@ -67,7 +73,8 @@ class FileSink:
     def write(self, data: memoryview) -> None:
         with name_in_errors(self.path):
             rest = data
-            while rest:  # A write may be short.
+            # A write may be short.
+            while rest:
                 rest = rest[os.write(self._descriptor, rest) :]
         self._written += len(data)
         is_due = self._written - self._written_at_last_sync >= BACKGROUND_SYNC_BYTES

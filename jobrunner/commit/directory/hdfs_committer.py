@@ -45,4 +45,5 @@ class RenameCommitter(DirectoryCommitter):
         if store.list_files(f"{path}/{ROOT}"):
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
-        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # False is safe on any server.
+        # False is safe on any server.
+        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))

@@ -91,7 +91,8 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
         return inspect_output(self.path, self.disk).manifest
 
     def _decided_key(self, paths: StagingPaths) -> str | None:
-        if isinstance(self.disk, PosixDisk) and other_owner(paths.staging):  # Another user may have planted it.
+        # Another user may have planted it.
+        if isinstance(self.disk, PosixDisk) and other_owner(paths.staging):
             return None
         try:
             return text_of(decode_record(self.disk.read(paths.record), where=paths.record).key)

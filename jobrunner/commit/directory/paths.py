@@ -30,7 +30,10 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JOB_ID_PATTERN, JobId, parse_job_id
 
 SUCCESS = "_SUCCESS"
-PLACEHOLDER = "nothing-was-replaced"  # Fills an unused old/output, so no stale publisher moves the new output there.
+
+# Fills an unused old/output, so no stale publisher moves the new output there.
+PLACEHOLDER = "nothing-was-replaced"
+
 HIDDEN_SUFFIX = ".jr"
 # Replaces the slash in staged names. Part names may contain this character only in partition directories, which
 # `hidden_name` hashes, so staged names cannot collide.

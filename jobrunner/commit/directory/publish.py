@@ -59,7 +59,8 @@ from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 
-_ROUNDS_MAX = 20  # A round is retried only if another process made progress, so a few suffice.
+# A round is retried only if another process made progress, so a few suffice.
+_ROUNDS_MAX = 20
 
 
 class OutputState(msgspec.Struct, frozen=True):

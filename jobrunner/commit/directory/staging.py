@@ -154,7 +154,8 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
             # Publishers create no symlinks. Following this link could move another user's directory.
             continue
         is_occupied = bool(disk.list(os.path.dirname(instance.old)))
-        if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):  # A placeholder means no old output.
+        # A placeholder means no old output.
+        if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
             if not rename_unless_occupied(disk, instance.old, paths.output):
                 disk.rename(instance.old, paths.fallback_output)
             # The trash is deleted next. A power failure must not keep that deletion and undo this rename.
@@ -193,7 +194,8 @@ def _hide_files(directory: str, disk: Disk) -> None:
     Unlike deletion, renaming takes constant time per file. It also keeps the directory non-empty, so that a paused
     publisher cannot rename the committed output onto it.
     """
-    if not is_directory(disk.stat(directory)):  # Never follow a symlink.
+    # Never follow a symlink.
+    if not is_directory(disk.stat(directory)):
         return
     paths = [os.path.join(directory, name) for name in disk.list(directory)]
     while paths:
@@ -212,7 +214,9 @@ def _hide_entry(path: str, disk: Disk) -> list[str]:
     is_part = name.startswith("part-") and "=" not in name
     if not is_part and is_directory(disk.stat(path)):
         return [os.path.join(path, entry) for entry in disk.list(path)]
-    with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.
+
+    # Another process renamed it first.
+    with contextlib.suppress(FileNotFoundError):
         disk.rename(path, os.path.join(directory, hidden_name(name)))
     return []
 

@@ -256,7 +256,8 @@ class LakehouseCommitter(OutputCommitter):
         with verify_access_on_refusal(self):
             commit = self._job.publish(self._target, record, self._plan.output.table_version)
         commit = commit or self._job.stored_commit()
-        if commit is None:  # The table has just been deleted.
+        if commit is None:
+            # The table has just been deleted.
             return report
         return commit.report
 
@@ -356,7 +357,8 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
 
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
     """Check that `location` is writable, and that the directory of a new table has no unrelated files."""
-    names = []  # The existing entries in the directory of a new table.
+    # The existing entries in the directory of a new table.
+    names = []
     if is_local(location):
         # An Iceberg table with write.metadata.path has no directory until its first data file is written.
         if is_new or not exists(location):

@@ -57,7 +57,10 @@ from jobrunner.support.system.clock import wall_ms
 logger = logging.getLogger(__name__)
 
 _SMALL_FILE_BYTES = 32 << 20
-_TARGET_FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
+
+# Larger files would make each merge rewrite more rows.
+_TARGET_FILE_BYTES = 64 << 20
+
 _ROW_GROUP_BYTES = 32 << 20  # Measured in memory, before compression.
 
 

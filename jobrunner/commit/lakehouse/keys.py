@@ -12,7 +12,8 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, job_number
 from jobrunner.support.spec.job_key import JobKey
 
-_NUMBER_MASK = 2**63 - 1  # A version is a signed 64-bit integer.
+# A version is a signed 64-bit integer.
+_NUMBER_MASK = 2**63 - 1
 
 
 def key_name(text: str) -> str:

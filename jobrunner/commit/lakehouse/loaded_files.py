@@ -52,8 +52,12 @@ _RANDOM_BITS = 36
 _BLOCK_FILES = 10_000
 _GROWTH_FACTOR = 2
 _DIGEST_BYTES = 32
-_TYPED_SOURCES_MAX = 1_000  # The types of the sources that were loaded longest ago are forgotten.
-_READS_MAX = 20  # Each commit by another job may force a reader to start again.
+
+# The types of the sources that were loaded longest ago are forgotten.
+_TYPED_SOURCES_MAX = 1_000
+
+# Each commit by another job may force a reader to start again.
+_READS_MAX = 20
 
 
 class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -113,7 +113,8 @@ class TableLocation:
             snapshot = planned_snapshot(address)
             if snapshot is None:
                 return None
-            number = snapshot.version_of(key_name(key))  # The low bits of the id of the run that committed the key.
+            # The low bits of the id of the run that committed the key.
+            number = snapshot.version_of(key_name(key))
         if number is None:
             return None
 

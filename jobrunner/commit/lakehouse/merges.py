@@ -77,7 +77,8 @@ def combine_footprints(files: Iterable[bytes]) -> Footprint:
         for footprint in footprints:
             replaced += footprint.replaced
             unchanged += footprint.unchanged
-            if footprint.keys is not None:  # Only one task reports the keys.
+            # Only one task reports the keys.
+            if footprint.keys is not None:
                 keys = footprint.keys
     return Footprint(keys, replaced, unchanged)
 

@@ -82,9 +82,13 @@ _PendingLoad = BackgroundCall[tuple[TableSnapshot | None, JobOutcome | None]]
 
 STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
-BAD_RECORDS_ROOT = f"{ROOT}/table/bad_records"  # Vacuuming and orphan file removal skip hidden directories.
 
-_CONFLICTS_MAX = 200  # A job gives up after this many conflicts with other writers.
+# Vacuuming and orphan file removal skip hidden directories.
+BAD_RECORDS_ROOT = f"{ROOT}/table/bad_records"
+
+# A job gives up after this many conflicts with other writers.
+_CONFLICTS_MAX = 200
+
 _BACKOFF = Backoff(first_s=0.02, max_s=2.0)
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
@@ -312,7 +316,8 @@ class TableJob:
         failpoint("table.publish.recorded")
         try:
             yield
-        except (CommitRefused, SpecError):  # No request was sent.
+        except (CommitRefused, SpecError):
+            # No request was sent.
             self.directory.delete(path)
             raise
         except Exception as error:

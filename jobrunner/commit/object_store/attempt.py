@@ -81,7 +81,8 @@ class StoreAttempt(AttemptFiles):
         """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
         files = self._finish_files(self._paths.url)
         listing_path = f"{self._paths.attempt(**self._identity)}/{LISTING}"
-        files = summarize(files, lambda data: self._store.put(listing_path, data))  # Many files become one summary.
+        # Many files become one summary.
+        files = summarize(files, lambda data: self._store.put(listing_path, data))
         staged = {name: sink.staged for name, sink in self._sinks.items()}
         self._store.put(self._paths.sealed(**self._identity), _encode(staged))
         self._is_sealed = True

@@ -141,7 +141,8 @@ def _try_renames(tree: FileTree, path: str) -> RenameResult:
 
 
 def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_replace: bool) -> None:
-    staging_paths_at(path, _PLACEHOLDER_JOB)  # Raises SpecError if the path is invalid or its name is too long.
+    # Raises SpecError if the path is invalid or its name is too long.
+    staging_paths_at(path, _PLACEHOLDER_JOB)
     if mode != "error" and not can_replace:
         raise SpecError(
             f"output: {shown}: a rename there moves into an existing directory, so overwriting could "

@@ -97,12 +97,14 @@ class StoreLocation(msgspec.Struct, frozen=True):
             if marker is None or marker.key != key:
                 continue
             if leftover.is_decided:
-                with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
+                # Its own cluster has finished it.
+                with contextlib.suppress(FileNotFoundError):
                     self._recover_job(leftover)
             elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
                 # The job stopped after taking the lock and before writing COMMIT.json. No file is visible yet, but its
                 # lock would block every rerun. Keep its files: if it is only paused, its cluster needs them.
-                retract_store(paths, self.store, can_swap=False)  # No conditional deletes are needed.
+                # No conditional deletes are needed.
+                retract_store(paths, self.store, can_swap=False)
 
     def manifest(self) -> Manifest | None:
         return inspect_store_output(self._paths(JobId("")), self.store).manifest

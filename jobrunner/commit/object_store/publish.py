@@ -214,7 +214,8 @@ class StorePublisher:
             self._delete_late_records()
             return True
 
-        if not current.is_free:  # The output has a _SUCCESS.
+        if not current.is_free:
+            # The output has a _SUCCESS.
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
             # over, and then mistake a later job's output for the output that it should replace.
             reservation = read_reservation(paths, store)
@@ -493,7 +494,8 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
             advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
             raise OSError(errno.EPERM, f"the job has partially replaced the old output; {advice}", paths.output)
         withdraw_all(paths, store)
-        current = inspect_store_output(paths, store)  # Only now is the outcome final.
+        # Only now is the outcome final.
+        current = inspect_store_output(paths, store)
     failpoint("commit.cleanup.trash")
 
     paths_to_keep = {paths.sentinel}
@@ -515,7 +517,8 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
             paths.url,
             lambda: store.list_files(paths.staging),
             lambda: _read_lock(paths, store),
-            lambda: store.delete(paths.marker),  # Before the other files, so that no attempt or publisher can start.
+            # Before the other files, so that no attempt or publisher can start.
+            lambda: store.delete(paths.marker),
             *steps,
         )
         unneeded = [path for path in files if path not in paths_to_keep]

@@ -126,7 +126,8 @@ def inspect_store_output(paths: StorePaths, store: ObjectStore) -> StoreOutputSt
     try:
         data, version = store.read(paths.success)
     except FileNotFoundError:
-        return StoreOutputState(is_free=True)  # No output is published here.
+        # No output is published here.
+        return StoreOutputState(is_free=True)
     try:
         manifest = decode_manifest(data, where=paths.success)
     except CorruptData:

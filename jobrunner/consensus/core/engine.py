@@ -308,7 +308,8 @@ class Engine(MemberState, ABC):
             after_persist = tuple(self.after_persist)
             self.after_persist.clear()
         elif self.saving is None:
-            self.send_now += self.after_persist  # The state they depend on is already durable.
+            # The state they depend on is already durable.
+            self.send_now += self.after_persist
             self.after_persist.clear()
         send_now = tuple(self.send_now)
         self.send_now.clear()

@@ -277,7 +277,8 @@ def retransmit_timed_out(me: MemberState, progress: Progress) -> None:
 def check_for_lost_append(me: MemberState, member: MemberId, progress: Progress) -> None:
     """Probe for a lost append after a heartbeat reply from a lagging member."""
     if me.log.term_at(progress.next - 1) is None:
-        progress.probe()  # Its next entry has been compacted.
+        # Its next entry has been compacted.
+        progress.probe()
         return
     if progress.match >= me.log.last_index or (progress.bulk and progress.inflight):
         # An empty append is rejected if an earlier one was lost, but also if it overtakes a message on the bulk

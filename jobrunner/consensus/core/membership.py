@@ -22,7 +22,8 @@ from jobrunner.consensus.core.messages import Configuration, Entry, Member, deco
 from jobrunner.support.errors import MemberRefused
 from jobrunner.support.ids import MemberId
 
-MEMBERS_MAX = 15  # Each heartbeat goes to all members, so the group must stay small.
+# Each heartbeat goes to all members, so the group must stay small.
+MEMBERS_MAX = 15
 
 
 class AddLearner(msgspec.Struct, frozen=True):

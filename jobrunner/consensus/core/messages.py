@@ -14,7 +14,8 @@ from jobrunner.support.ids import MemberId
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
 
-ENTRY_OVERHEAD_BYTES = 32  # Added to the size of each entry, so that size limits also bound empty entries.
+# Added to the size of each entry, so that size limits also bound empty entries.
+ENTRY_OVERHEAD_BYTES = 32
 
 
 class EntryKind(IntEnum):

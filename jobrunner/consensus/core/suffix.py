@@ -30,7 +30,8 @@ def end_position(me: MemberState) -> CopyPosition:
 
 
 def _position_after(me: MemberState, index: int, term: int) -> CopyPosition:
-    if me.incoming is None:  # No snapshot is partly received.
+    if me.incoming is None:
+        # No snapshot is partly received.
         return CopyPosition(index, term)
     return CopyPosition(index, term, me.incoming.index, len(me.incoming.data))
 

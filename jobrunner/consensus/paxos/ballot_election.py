@@ -80,9 +80,11 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
     if sender in me.requesters or len(me.requesters) < MEMBERS_MAX:
         me.requesters[sender] = me.now_ms
     if isinstance(role, Follower):
-        start(me)  # This member may reach a quorum that the sender cannot.
+        # This member may reach a quorum that the sender cannot.
+        start(me)
     elif sender in me.replies and not me.replies[sender][1].available:
-        del me.replies[sender]  # The sender has lost its leader since that reply.
+        # The sender has lost its leader since that reply.
+        del me.replies[sender]
         request_ballot(me, sender)
 
 
@@ -189,7 +191,8 @@ def offer_handover(me: PaxosState, role: Leader) -> None:
         return
     for member in _rank(me, [voter for voter in me.voters.values() if voter.master_id in settings.preferred_leaders]):
         if role.progress[member].is_caught_up(me.log.last_index, me.now_ms, within_ms=settings.election_ms):
-            me.send(member, TimeoutNow(me.term))  # As in Raft, this asks the member to take over.
+            # As in Raft, this asks the member to take over.
+            me.send(member, TimeoutNow(me.term))
             postpone_handover(me)
 
 

@@ -31,7 +31,8 @@ from jobrunner.consensus.paxos.messages import Prepare, Promise, Suffix, SuffixR
 from jobrunner.consensus.paxos.state import Acceptor, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
-REFETCH_HEARTBEATS = 4  # A Suffix can be large, so its request is repeated less often than a Prepare.
+# A Suffix can be large, so its request is repeated less often than a Prepare.
+REFETCH_HEARTBEATS = 4
 
 
 # --- the acceptor ---

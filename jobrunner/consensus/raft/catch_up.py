@@ -34,7 +34,8 @@ Safety. A copy is not an append: no leader sends it and it is never acknowledged
 Source: MongoDB, where members replicate from any member that is ahead (Zhou and Mu, NSDI 2021).
 """
 
-from jobrunner.consensus.core import suffix  # Copies the end of a log, in pieces of entries or of a snapshot.
+# Copies the end of a log, in pieces of entries or of a snapshot.
+from jobrunner.consensus.core import suffix
 from jobrunner.consensus.core.membership import MEMBERS_MAX
 from jobrunner.consensus.raft.messages import PreVoteReply, PreVoteRequest
 from jobrunner.consensus.raft.state import RaftState

@@ -88,7 +88,8 @@ def on_leader_gone(me: RaftState, member: MemberId) -> None:
     role = me.role
     if isinstance(role, Follower) and role.leader == member and not role.disconnected:
         role.disconnected = True
-        me.quick_election_until_ms = me.now_ms + me.settings.election_ms  # Until then, election timeouts are short.
+        # Until then, election timeouts are short.
+        me.quick_election_until_ms = me.now_ms + me.settings.election_ms
         role.deadline_ms = min(role.deadline_ms, me.early_deadline())
 
 
@@ -116,13 +117,15 @@ def enter_higher_term(me: RaftState, sender: MemberId, message: ElectionMessage)
                 me.send(sender, PreVoteReply(me.term, False))
             return False
         case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotChunk()):
-            return True  # A pre-vote refers to a term that has not started.
+            # A pre-vote refers to a term that has not started.
+            return True
     was_pre_candidate = isinstance(me.role, PreCandidate)
     # Step down first, so that a leader records acknowledgements under the old term.
     me.become_follower(None)
     me.enter_term(message.term)
     if was_pre_candidate and isinstance(message, PreVoteReply):
-        me.role = Follower(me.early_deadline())  # Rejected only for a stale term, so retry soon.
+        # Rejected only for a stale term, so retry soon.
+        me.role = Follower(me.early_deadline())
     return True
 
 

@@ -25,8 +25,12 @@ from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.system.clock import Clock, DurationCounts
 
 SLOW_SYNC_S = 0.004
-THREAD_SAVES_MAX = 64  # At most this many saves are sent to the thread after a slow sync.
-LOOP_SAVE_BYTES_MAX = 262_144  # Larger saves use the thread.
+
+# At most this many saves are sent to the thread after a slow sync.
+THREAD_SAVES_MAX = 64
+
+# Larger saves use the thread.
+LOOP_SAVE_BYTES_MAX = 262_144
 
 
 class DurableSave(msgspec.Struct, frozen=True):
@@ -138,4 +142,5 @@ class LogWriter:
         try:
             self._loop.call_soon_threadsafe(report)
         except RuntimeError:
-            pass  # The loop is closed, so the result is no longer needed.
+            # The loop is closed, so the result is no longer needed.
+            pass

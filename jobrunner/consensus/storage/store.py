@@ -305,7 +305,8 @@ class LogStore:
 
         last = self._segments[-1]
         last_frame = last.file.read(last.last_frame, last.size - last.last_frame)
-        last.file.write(last.last_frame, last_frame)  # Rewrite it, in case an earlier sync of it failed.
+        # Rewrite it, in case an earlier sync of it failed.
+        last.file.write(last.last_frame, last_frame)
         for segment in self._segments:
             segment.file.sync()
         self._files.sync_dir(self.directory)
@@ -528,7 +529,9 @@ def storage_errors(path: str) -> Iterator[None]:
 # different ones. `replay` applies all of them, so that no acknowledged write is lost.
 
 _PAGE_BYTES = 1_048_576
-_NEW_LOG_BYTES_MAX = 65_536  # A new log has only one record.
+
+# A new log has only one record.
+_NEW_LOG_BYTES_MAX = 65_536
 
 
 class LogSummary(msgspec.Struct, frozen=True):

@@ -42,9 +42,16 @@ BATCH_ROWS = 1 << 17
 _BYTES_MAX = (1 << 31) - 1  # The size limit of a column with 32-bit offsets.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
-_CACHED_DAYS = 36_525  # The `date` objects for this many days since 1970 are created once and shared.
-_SHARED_DATES_ROWS_MIN = 512  # Building the shared dates does not pay off for shorter columns.
-EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
+
+# The `date` objects for this many days since 1970 are created once and shared.
+_CACHED_DAYS = 36_525
+
+# Building the shared dates does not pay off for shorter columns.
+_SHARED_DATES_ROWS_MIN = 512
+
+# The default context rounds to 28 digits.
+EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
+
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
 _TYPE_BY_DTYPE = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
@@ -168,7 +175,8 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
     valid = None
     try:
         joined = "".join(texts)
-    except TypeError:  # Some values are None.
+    except TypeError:
+        # Some values are None.
         missing = np.fromiter((value is None for value in values), bool, len(values))
         valid = validity_bitmap(~missing)
         texts = [value or "" for value in values]
@@ -330,7 +338,8 @@ def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
 
 
 def _object_array(values: list[Any]) -> np.ndarray:
-    return np.fromiter(values, object, len(values))  # `np.array` would inspect each value.
+    # `np.array` would inspect each value.
+    return np.fromiter(values, object, len(values))
 
 
 class Float32List(list[float]):
@@ -479,7 +488,8 @@ def in_microseconds(data_type: pa.DataType) -> pa.DataType:
 
 
 def as_array(column: pa.ChunkedArray) -> pa.Array:
-    if column.num_chunks == 1:  # `combine_chunks` would copy it.
+    # `combine_chunks` would copy it.
+    if column.num_chunks == 1:
         return column.chunk(0)
     return column.combine_chunks()
 

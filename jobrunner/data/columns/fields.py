@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-Fields = dict[object, object]  # A row's values by field name. If the row is a dict, the names may be of any type.
+# A row's values by field name. If the row is a dict, the names may be of any type.
+Fields = dict[object, object]
 
 
 class Float32(float):

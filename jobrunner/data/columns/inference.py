@@ -26,7 +26,9 @@ UNDECODABLE_TEXT = (
     "input (input.encoding), or replace them (input.errors = replace)"
 )
 
-_NAMES_MAX = 1_000  # Distinct dict keys per column are limited, as the masters store the types of each output file.
+# Distinct dict keys per column are limited, as the masters store the types of each output file.
+_NAMES_MAX = 1_000
+
 _NONE = type(None)
 _DATEUTIL_FILE = re.compile(r"tzfile\('(?:.*/zoneinfo/)?([A-Z][\w/+-]*)'\)")
 _COLUMN_TYPE_BY_CLASS: dict[type, str] = {
@@ -38,7 +40,9 @@ _ARROW_TYPES: dict[str, pa.DataType] = {
     "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
     "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"), "bigint": pa.decimal128(DIGITS_MAX, 0),
 }  # fmt: skip
-_VECTOR_ITEMS = {  # The column type of a numpy vector's items, by the name of its dtype.
+
+# The column type of a numpy vector's items, by the name of its dtype.
+_VECTOR_ITEMS = {
     **dict.fromkeys(("float16", "float32", "float64"), "float"),
     **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
 }

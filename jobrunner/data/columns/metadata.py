@@ -15,7 +15,9 @@ import pyarrow as pa
 from jobrunner.data.columns.types import children, with_fields
 from jobrunner.support.errors import SpecError
 
-FieldPath = tuple[str | int, ...]  # The names or positions that lead from a column to a nested field.
+# The names or positions that lead from a column to a nested field.
+FieldPath = tuple[str | int, ...]
+
 ColumnMetadata = dict[tuple[FieldPath, bytes], bytes]  # Maps (field path, metadata key) to the metadata value.
 
 _FEATURE = ((), b"jobrunner:feature")

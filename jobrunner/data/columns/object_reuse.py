@@ -26,7 +26,8 @@ import numpy as np
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.support.errors import TaskError
 
-SIZE_CHECK_PAIRS = 100  # Buffers call `is_large` only once for this many pairs.
+# Buffers call `is_large` only once for this many pairs.
+SIZE_CHECK_PAIRS = 100
 
 IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
 MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not both"

@@ -66,7 +66,8 @@ from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conf
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-FIELDS_MAX = 4_000  # The number of fields in a struct is limited, because the masters store the schema.
+# The number of fields in a struct is limited, because the masters store the schema.
+FIELDS_MAX = 4_000
 
 _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
@@ -76,7 +77,9 @@ _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _DEFAULT_DECIMAL = inference.scalar_arrow_type(f"decimal {SCALE}")
-_OPAQUE_PREFIX = "arrow "  # Marks a type that merges only with itself. Its name and serialized form follow.
+
+# Marks a type that merges only with itself. Its name and serialized form follow.
+_OPAQUE_PREFIX = "arrow "
 
 
 class InvalidRowError(ColumnTypeError):
@@ -147,7 +150,8 @@ def plain_copy(value: Any) -> Any:
         if value.ndim:
             return np.array(value, value.dtype.type)
         return value[()]
-    if kind is Float32List and {float}.issuperset(map(type, value)):  # A list that was read from a float32 vector.
+    if kind is Float32List and {float}.issuperset(map(type, value)):
+        # A list that was read from a float32 vector.
         vector = np.array(value, np.float32)
         # A function may have changed the items.
         if np.array_equal(vector, value, equal_nan=True):
@@ -331,7 +335,8 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     if valid is not None:
         if is_struct_with_union(column.type):
             raise field_error(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
-        positions = np.maximum(np.cumsum(valid) - 1, 0)  # The index of each value among those that are not None.
+        # The index of each value among those that are not None.
+        positions = np.maximum(np.cumsum(valid) - 1, 0)
         column = column.take(array_of(positions, pa.int64(), valid))
 
     if target is None:

@@ -40,8 +40,13 @@ T = TypeVar("T")
 
 _SECOND_US = 1_000_000
 _DATE_CHARS = len("2026-01-31")
-_PLAIN_SCALE_MAX = 6  # Arrow may write a decimal with more places with an exponent.
-_PLAIN_FLOAT_MIN = 1e-4  # `repr` writes magnitudes outside this range with an exponent.
+
+# Arrow may write a decimal with more places with an exponent.
+_PLAIN_SCALE_MAX = 6
+
+# `repr` writes magnitudes outside this range with an exponent.
+_PLAIN_FLOAT_MIN = 1e-4
+
 _PLAIN_FLOAT_END = 1e16
 _JSON_LITERALS = frozenset({Family.NULL, Family.BOOL, Family.INTEGER, Family.FLOAT})
 

@@ -16,7 +16,10 @@ DAY_S = 86_400
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
-FIRST_S = (datetime(1, 1, 5, tzinfo=UTC) - _EPOCH) // _SECOND  # Stay within the range of Python's datetime.
+
+# Stay within the range of Python's datetime.
+FIRST_S = (datetime(1, 1, 5, tzinfo=UTC) - _EPOCH) // _SECOND
+
 LAST_S = (datetime(9999, 12, 27, tzinfo=UTC) - _EPOCH) // _SECOND
 
 
@@ -43,7 +46,8 @@ def utc_offsets(seconds: Integers, zone: tzinfo) -> Integers:
         offset = offset_at(day * DAY_S, zone)
         if offset == offset_at((day + 1) * DAY_S, zone):
             return offset
-        return DAY_S  # An impossible offset, which marks a day on which the offset changes.
+        # An impossible offset, which marks a day on which the offset changes.
+        return DAY_S
 
     offsets = for_each_distinct(seconds // DAY_S, offset_of_day)
     on_change_day = offsets == DAY_S

@@ -30,11 +30,20 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _LOGGED_MAX = 10  # Bad records logged per attempt.
-_BUFFER_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
-_ENTRY_OVERHEAD_BYTES = 300  # The memory overhead of a kept record, excluding its content and reason.
-_FIELDS_MAX = 2_000  # A row that must be shortened keeps at most this many fields.
+
+# Each flush scans the file for line numbers, so flushes should be rare.
+_BUFFER_BYTES_MAX = 16 << 20
+
+# The memory overhead of a kept record, excluding its content and reason.
+_ENTRY_OVERHEAD_BYTES = 300
+
+# A row that must be shortened keeps at most this many fields.
+_FIELDS_MAX = 2_000
+
 _NO_POSITION = RecordPosition("", -1)
-_SCANNED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
+
+# Line numbers require a scan from the start, so they are omitted past this offset.
+_SCANNED_BYTES_MAX = 1 << 32
 
 
 class _KeptRecord(msgspec.Struct, frozen=True):

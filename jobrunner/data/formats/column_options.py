@@ -57,7 +57,8 @@ class ColumnOptionSource(FileSource):
         return SpecError(f"include_file_paths= must be the name of a new column, not {path_column!r:.200}")
 
     def path_texts(self, file: InputFile) -> dict[str, str | None]:
-        texts = file_columns(file)  # The partition values in the file's path, as text.
+        # The partition values in the file's path, as text.
+        texts = file_columns(file)
         path_column = hints_of(self.format).path_column
         if path_column is None:
             return texts

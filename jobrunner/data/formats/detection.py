@@ -36,7 +36,8 @@ _BYTE_ORDER_MARKS = (
 _COMPRESSION_MAGIC = (
     (b"\x1f\x8b\x08", "gzip"),
     (b"\x28\xb5\x2f\xfd", "zstd"),
-    (b"\x50\x2a\x4d\x18", "zstd"),  # pzstd output starts with a skippable frame.
+    # pzstd output starts with a skippable frame.
+    (b"\x50\x2a\x4d\x18", "zstd"),
     (b"\xfd7zXZ\x00", "xz"),
     (b"\x04\x22\x4d\x18", "lz4"),
 )
@@ -134,7 +135,9 @@ def detect_compression(head: bytes, url: str) -> str:
     for magic, kind in _COMPRESSION_MAGIC:
         if head.startswith(magic):
             return kind
-    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The latter is an empty stream.
+
+    # The latter is an empty stream.
+    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):
         return "bz2"
     codec_by_extension = compression_of(url)
     if codec_by_extension == "lz4":
@@ -151,7 +154,8 @@ def decompress_head(head: bytes, url: str) -> bytes:
         return b""
     try:
         return zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(head, HEAD_BYTES)
-    except zlib.error:  # The reader will report the corruption.
+    except zlib.error:
+        # The reader will report the corruption.
         return b""
 
 
@@ -203,10 +207,16 @@ def check_encoding(keyword: str, encoding: str) -> None:
         raise SpecError(f"{keyword} must name a Python text encoding such as latin-1 or cp1252, not {encoding!r}")
 
 
-_ZSTD_SAMPLE_BYTES = 16 << 20  # How much text to decompress. Arrow's read-ahead would distort a smaller sample.
-_SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
+# How much text to decompress. Arrow's read-ahead would distort a smaller sample.
+_ZSTD_SAMPLE_BYTES = 16 << 20
+
+# Slightly less than a bzip2 block, which is decompressed only when it is complete.
+_SAMPLE_TEXT_BYTES = 800_000
+
 _SAMPLE_STEP_BYTES = 1 << 12
-_SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.
+
+# Bounds the memory for very repetitive text, but holds any whole bzip2 block.
+_SAMPLE_STEP_TEXT_BYTES = 48 << 20
 
 
 def _estimate_zstd_bytes(file: BinaryIO, size: int) -> int:
@@ -262,7 +272,9 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     return estimate
 
 
-UNBOUNDED_SIZE = 1 << 62  # Stands for an unknown size. It exceeds every real offset.
+# Stands for an unknown size. It exceeds every real offset.
+UNBOUNDED_SIZE = 1 << 62
+
 _BLOCK_BYTES = 1 << 20
 _SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -332,7 +344,8 @@ def _keep_undecodable_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
     is_wide = error.encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32"))
     try:
         return codecs.lookup_error("surrogatepass" if is_wide else "surrogateescape")(error)
-    except UnicodeDecodeError:  # Truncated input, or an ASCII byte, which has no surrogate.
+    except UnicodeDecodeError:
+        # Truncated input, or an ASCII byte, which has no surrogate.
         return "\ufffd", error.end
 
 

@@ -69,12 +69,17 @@ logger = logging.getLogger(__name__)
 
 _LOCAL_OPEN_COST_BYTES = 16 << 10
 _REMOTE_OPEN_COST_BYTES = 128 << 10
-RECORD_SPLIT_BYTES_MAX = 16 << 20  # Up to this size, tasks may divide a file by records. See `_RecordRangeReader`.
+
+# Up to this size, tasks may divide a file by records. See `_RecordRangeReader`.
+RECORD_SPLIT_BYTES_MAX = 16 << 20
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _REMOTE_SAMPLE_MAX = 16  # The same for remote files, each of which costs a request.
 _PROBLEMS_SHOWN_MAX = 5
-_WARNING_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
+
+# Warn about unsplittable files larger than this many splits.
+_WARNING_SPLITS = 4
+
 _ARCHIVE_EXTENSIONS = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
 _BUFFER_BYTES = 1 << 16
 # The size limits of the lists into which individually yielded records are collected.
@@ -1124,7 +1129,8 @@ class _YieldedRecords(RecordReader):
 
 def _items_of(result: Any) -> Iterator[Any]:
     """Yield the records and tables in the result of a format's `read` or `read_split`. Raises TypeError."""
-    if isinstance(result, pa.RecordBatch | pa.Table):  # Iteration would give its columns.
+    # Iteration would give its columns.
+    if isinstance(result, pa.RecordBatch | pa.Table):
         yield result
     elif isinstance(result, str | bytes | bytearray | Mapping) or type(result).__name__.endswith("DataFrame"):
         # Iteration would give characters, bytes, names or columns.

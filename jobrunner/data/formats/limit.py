@@ -32,7 +32,8 @@ class RecordBudget:
     ) -> RecordReader:
         """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
         bad_records_seen: list[tuple[RecordPosition, str, str]] = []
-        skipping_plan = msgspec.structs.replace(plan, bad_records="skip")  # `_LimitedReader` applies the real policy.
+        # `_LimitedReader` applies the real policy.
+        skipping_plan = msgspec.structs.replace(plan, bad_records="skip")
         reader = open_file_range(
             skipping_plan,
             files,
@@ -83,7 +84,8 @@ class _LimitedReader(RecordReader):
                 remaining = budget.left
                 budget.left = 0
                 last_position = None
-                if self._bad_records_seen:  # Finding a position is slow.
+                # Finding a position is slow.
+                if self._bad_records_seen:
                     last_position = self._reader.position(remaining - 1)
                 self._report_bad_records(last_position)
                 yield chunk[:remaining]

@@ -584,7 +584,8 @@ def _flush_wrappers(stream: weakref.ref[_WriterStream]) -> None:
     if live_stream is not None:
         for wrapper in gc.get_referrers(live_stream):
             if isinstance(wrapper, io.IOBase):
-                with suppress(ValueError):  # It is closed.
+                # It is closed.
+                with suppress(ValueError):
                     wrapper.flush()
 
 

@@ -61,7 +61,10 @@ ENTRY_POINT_GROUP = "jobrunner.formats"
 ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 
 _NAMES_BY_CLASS_PATH = {path: name for name, path in (*BUILT_IN.items(), *_TABLE_OUTPUTS.items())}
-_CLASS_PREFIX = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
+
+# Prefix of a class name that is recorded for display only, and is never imported.
+_CLASS_PREFIX = "class:"
+
 _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
 
 
@@ -248,7 +251,8 @@ def class_named(name: str) -> type | None:
     for value, point in entry_points.items():
         try:
             loaded = point.load()
-        except Exception as error:  # Importing runs third-party code.
+        except Exception as error:
+            # Importing runs third-party code.
             raise SpecError(f"format {name!r}: cannot load {value}: {type(error).__name__}: {error}") from error
         if not (isinstance(loaded, type) and issubclass(loaded, InputFormat | OutputFormat)):
             raise SpecError(f"format {name!r}: {value} is not a subclass of InputFormat or OutputFormat")

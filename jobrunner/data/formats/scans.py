@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
     from jobrunner.data.formats.tabular.value_ranges import ValueRange
 
-CONSTANT_BYTES = 32  # The assumed size in memory of a value that is not stored in its file, such as a partition value.
+# The assumed size in memory of a value that is not stored in its file, such as a partition value.
+CONSTANT_BYTES = 32
 
 
 class UnreadableSourceError(SpecError):

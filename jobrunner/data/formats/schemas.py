@@ -17,8 +17,11 @@ from jobrunner.support.errors import SpecError
 
 SchemaLike: TypeAlias = "pa.Schema | Mapping[str, object] | type | None"
 
-_SERIALIZED_PREFIX = "/////"  # Every base64-encoded Arrow message starts with this, and no type alias does.
-_EXAMPLE_VALUES = {  # The Arrow type of each class is inferred from an example value.
+# Every base64-encoded Arrow message starts with this, and no type alias does.
+_SERIALIZED_PREFIX = "/////"
+
+# The Arrow type of each class is inferred from an example value.
+_EXAMPLE_VALUES = {
     bool: True, int: 0, float: 0.0, str: "", bytes: b"", Decimal: Decimal(0), UUID: "", date: date.min, time: time.min,
     datetime: datetime.min, timedelta: timedelta(0),
 }  # fmt: skip

@@ -28,7 +28,10 @@ from jobrunner.support.errors import CommitRefused
 from jobrunner.support.system.files import user_cache, write_atomically
 
 _CACHE_TTL_S = 24 * 3600
-_RELEASE_TRIES = 2  # `_test_release` takes any error as a refusal, so it retries to rule out a transient one.
+
+# `_test_release` takes any error as a refusal, so it retries to rule out a transient one.
+_RELEASE_TRIES = 2
+
 _WRONG_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
 
@@ -145,7 +148,8 @@ def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, st
 def _test_create(store: ObjectStore, path: str) -> bool:
     """Test create-if-absent. Always leaves a file at `path`."""
     try:
-        store.create(path, b"first")  # May return False if the library retried the request.
+        # May return False if the library retried the request.
+        store.create(path, b"first")
         if not store.create(path, b"second") and store.read(path)[0] == b"first" and store.sends_conditional_create:
             return True
     except OSError as error:

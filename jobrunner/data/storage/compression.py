@@ -32,16 +32,24 @@ _zlib: Any
 try:
     from isal import igzip as _igzip  # Several times faster than gzip.
     from isal import isal_zlib as _zlib
-except ImportError:  # No wheel is available for this platform.
+except ImportError:
+    # No wheel is available for this platform.
     _igzip = gzip
     _zlib = zlib
 
 DECOMPRESSION_ERRORS = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # For corrupt data.
 MEMBER_BYTES = 1 << 20
-_STEP_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
-_HADOOP_BLOCK_BYTES = 1 << 17  # Leaves room in Hadoop's default 256 KiB buffer if compression expands a chunk.
+
+# Small, because some codecs allocate this much for each value of a SequenceFile.
+_STEP_BYTES = 1 << 16
+
+# Leaves room in Hadoop's default 256 KiB buffer if compression expands a chunk.
+_HADOOP_BLOCK_BYTES = 1 << 17
+
 _LENGTH = struct.Struct(">I")
-_PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
+
+# xz allows null bytes after each stream, and some tools append a trailing newline.
+_PADDING = b"\0\r\n"
 
 _OPENERS: dict[str, Callable[[BinaryIO], Any]] = {
     "gzip": _igzip.open,
@@ -69,7 +77,8 @@ class DecompressedFile:
 
     def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes, or everything if `size` is negative. Short reads are possible."""
-        if size < 0 and not isinstance(self._file, BlockStream):  # Arrow streams reject a negative size.
+        # Arrow streams reject a negative size.
+        if size < 0 and not isinstance(self._file, BlockStream):
             return b"".join(iter(lambda: self.read(_STEP_BYTES), b""))
         return bytes(self._call(lambda: self._file.read(size)))
 
@@ -85,14 +94,16 @@ class DecompressedFile:
 
 
 def _open_zip(file: BinaryIO) -> object:
-    from jobrunner.data.storage.zip_files import ZipMemberReader  # Few jobs need zipfile.
+    # Few jobs need zipfile.
+    from jobrunner.data.storage.zip_files import ZipMemberReader
 
     return ZipMemberReader(file)
 
 
 def gzip_decompressor() -> Any:
     """Return an object like `zlib.decompressobj()` for one gzip member."""
-    return _zlib.decompressobj(16 + zlib.MAX_WBITS)  # Adding 16 selects the gzip format.
+    # Adding 16 selects the gzip format.
+    return _zlib.decompressobj(16 + zlib.MAX_WBITS)
 
 
 def _padded_blocks(file: BinaryIO, decompressor: Callable[[], Any]) -> Iterator[bytes]:

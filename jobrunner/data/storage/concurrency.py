@@ -14,7 +14,9 @@ T = TypeVar("T")
 U = TypeVar("U")
 R = TypeVar("R")
 
-SERIAL_MAX = 64  # On a local disk, this many operations take less time than starting threads.
+# On a local disk, this many operations take less time than starting threads.
+SERIAL_MAX = 64
+
 _ERRORS_MAX = 1_000
 
 

@@ -13,11 +13,13 @@ from collections.abc import Callable, Iterator, Sequence
 
 from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, exists
 
-PathFilter = Callable[[str], bool]  # A rejected path is neither matched nor searched.
+# A rejected path is neither matched nor searched.
+PathFilter = Callable[[str], bool]
 
 
 def is_hidden(name: str) -> bool:
-    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)  # `_day=1` is a partition.
+    # `_day=1` is a partition.
+    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)
 
 
 def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: bool = True) -> list[str]:

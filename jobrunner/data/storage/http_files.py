@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _CONNECT_TIMEOUT_S = 30
-_READ_TIMEOUT_S = 300  # Per read; a download as a whole has no timeout.
+
+# Per read; a download as a whole has no timeout.
+_READ_TIMEOUT_S = 300
+
 _CONTENT_RANGE = re.compile(r"bytes (?:(?P<start>\d+)-\d+|\*)/(?P<size>\d+)")
 _ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 410: errno.ENOENT}
 _PARTIAL_CONTENT = 206

@@ -64,7 +64,9 @@ _NOT_DATA = re.compile(
     r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
 )
 _PROBLEMS_SHOWN = 20
-_SCHEMES_WITH_SERVER = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
+
+# fsspec omits the server from paths on these stores.
+_SCHEMES_WITH_SERVER = ("hdfs", "webhdfs", *FILE_SERVERS)
 
 
 class InputDirectory(msgspec.Struct, frozen=True):
@@ -453,7 +455,9 @@ def _list_remote(
     def url_of(path: str) -> str:
         if scheme_of(url) in _SCHEMES_WITH_SERVER:
             return server_of(url) + path
-        if scheme_of(url) == "abfs" and "." in server_of(url):  # adlfs omits the account.
+
+        # adlfs omits the account.
+        if scheme_of(url) == "abfs" and "." in server_of(url):
             container, slash, blob = path.partition("/")
             if "@" in server_of(url):
                 return f"abfs://{container}@{server_of(url).partition('@')[2]}{slash}{blob}"

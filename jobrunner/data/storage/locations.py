@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _NETWORK_MOUNTS = frozenset({"nfs", "nfs4", "cifs", "smb3"})
-_FILES_MAX = 10_000  # Only the largest files of an HDFS cluster are located, since each costs a request.
+
+# Only the largest files of an HDFS cluster are located, since each costs a request.
+_FILES_MAX = 10_000
+
 _CONNECT_TIMEOUT_S = 2.0
 _REQUESTS_MAX = 16  # Concurrent requests.
 
@@ -58,7 +61,8 @@ def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
 
 
 def _host_of_mount(mount: Mount, this_host: DataHost) -> DataHost | None:
-    if mount.kind in _NETWORK_MOUNTS:  # The source is server:/path or //server/share.
+    # The source is server:/path or //server/share.
+    if mount.kind in _NETWORK_MOUNTS:
         options = mount.options.split(",")
         address = next((option.removeprefix("addr=") for option in options if option.startswith("addr=")), "")
         server = mount.source.lstrip("/").partition("/")[0].removesuffix(":")
@@ -91,9 +95,11 @@ def _open_webhdfs(root: str) -> AbstractFileSystem:
     for address in filesystem.web_addresses():
         host, _, port = address.rpartition(":")
         try:
-            socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_S).close()  # fsspec sets no timeout.
+            # fsspec sets no timeout.
+            socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_S).close()
             web, _ = open_filesystem(f"webhdfs://{user}@{address}/")
-            web.info("/")  # A standby NameNode refuses this.
+            # A standby NameNode refuses this.
+            web.info("/")
         except Exception as error:
             problems.append(f"WebHDFS at {address}: {error}")
         else:

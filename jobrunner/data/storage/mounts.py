@@ -33,7 +33,8 @@ def read_mounts() -> Mapping[str, Mount]:
         return {}
 
 
-@lru_cache(maxsize=1)  # Each job reads the table several times, and it rarely changes.
+# Each job reads the table several times, and it rarely changes.
+@lru_cache(maxsize=1)
 def _parse_mount_table(table: bytes) -> Mapping[str, Mount]:
     rows = (line.split(" ")[:4] for line in os.fsdecode(table).split("\n") if line.count(" ") >= 3)
     return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}

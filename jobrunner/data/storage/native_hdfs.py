@@ -141,7 +141,8 @@ class _RetryingClient:
         def request() -> Any:
             try:
                 result = method(path, *arguments, **options)
-                is_listing = method.__name__ == "list_status"  # Its requests are sent during iteration.
+                # Its requests are sent during iteration.
+                is_listing = method.__name__ == "list_status"
                 if is_listing:
                     return list(result)
                 return result

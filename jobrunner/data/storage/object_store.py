@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Kind = Literal["multipart", "move", "manifest"]
-Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
+
+# An entry of a listing by fsspec. Its keys vary by store.
+Info = dict[str, Any]
 
 # On these stores, fsspec creates a file with one conditional request. Elsewhere it checks first and then writes.
 _ATOMIC_CREATE = frozenset({"abfs", "memory"})

@@ -26,16 +26,26 @@ from jobrunner.data.storage.traffic import REQUESTS_MAX, BackgroundCall
 from jobrunner.support.spec.plan_values import InputFile
 
 Span = tuple[int, int]  # The bytes [start, end).
-Prepare = Callable[["RemoteFile"], None]  # Starts a file's prefetching. It runs in the background, and may read.
 
-SMALL_BYTES = 1 << 18  # The smallest size that is worth a request. A file of up to this size is always fetched whole.
-PIECE_BYTES = 2 << 20  # Chosen so that the transfer time of a piece is about equal to a request's latency.
-WINDOW_BYTES = 32 << 20  # The read-ahead limit for one file, or for all queued files together.
+# Starts a file's prefetching. It runs in the background, and may read.
+Prepare = Callable[["RemoteFile"], None]
+
+# The smallest size that is worth a request. A file of up to this size is always fetched whole.
+SMALL_BYTES = 1 << 18
+
+# Chosen so that the transfer time of a piece is about equal to a request's latency.
+PIECE_BYTES = 2 << 20
+
+# The read-ahead limit for one file, or for all queued files together.
+WINDOW_BYTES = 32 << 20
+
 BUDGET_BYTES = 48 << 20  # The read-ahead limit for all files of a process.
 
 _GAP_BYTES = 1 << 15  # Spans that are closer than this share a request.
 _SEQUENTIAL_PIECES_MAX = 1_024
-_DEPTH_STEP = 16  # Each file that is read in order raises the number of files opened ahead by this much.
+
+# Each file that is read in order raises the number of files opened ahead by this much.
+_DEPTH_STEP = 16
 
 
 class _ByteBudget:
@@ -296,7 +306,8 @@ class FileQueue:
         _queues.append(self)
 
     def __exit__(self, *_: object) -> None:
-        with suppress(ValueError):  # A forked child starts without queues.
+        # A forked child starts without queues.
+        with suppress(ValueError):
             _queues.remove(self)
         with self._lock:
             self._numbers.clear()
@@ -308,7 +319,8 @@ class FileQueue:
             number = self._numbers.pop(file, None)
             if number is None:
                 return None
-            if number == 0 or self._files[number - 1][0] not in self._numbers:  # The previous file was taken.
+            if number == 0 or self._files[number - 1][0] not in self._numbers:
+                # The previous file was taken.
                 self._depth = min(REQUESTS_MAX, self._depth + _DEPTH_STEP)
             # Concurrent calls of a function may take their files a little out of order.
             while self._opened and (oldest := next(iter(self._opened))) < number - _DEPTH_STEP:
@@ -343,7 +355,8 @@ class FileQueue:
 def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
     try:
         if file.size <= SMALL_BYTES:
-            file.read(1)  # This fetches the whole file.
+            # This fetches the whole file.
+            file.read(1)
         else:
             prepare(file)
     except Exception as error:

@@ -13,10 +13,16 @@ from jobrunner.support.errors import SpecError
 # Alternative schemes for the same store. An output is locked by its URL, which must therefore have one spelling.
 _ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
 _LOCAL_PREFIXES = ("file://", "local://")
-_HADOOP_PREFIXES = ("hdfs:/", "viewfs:/")  # Hadoop also accepts a single slash after the scheme.
+
+# Hadoop also accepts a single slash after the scheme.
+_HADOOP_PREFIXES = ("hdfs:/", "viewfs:/")
+
 _SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
-_HADOOP_SCHEMES = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
+
+# hdfs:/dir refers to the default cluster in Hadoop's configuration.
+_HADOOP_SCHEMES = ("hdfs", "viewfs")
+
 _STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
 _CODECS_BY_EXTENSION = {
     ".gz": "gzip",

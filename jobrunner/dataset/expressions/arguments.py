@@ -106,4 +106,5 @@ def shown_value(value: object) -> str:
         return f'Decimal("{value}")'
     if type(value) in _CONSTANT_TYPES:
         return repr(value).replace("datetime.", "")
-    return f'"{value}"'  # The value is a pyarrow type.
+    # The value is a pyarrow type.
+    return f'"{value}"'

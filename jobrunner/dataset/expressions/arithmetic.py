@@ -46,9 +46,15 @@ _ARROW_FUNCTIONS = {"+": "add", "-": "subtract", "*": "multiply"}
 _DIVISIONS = ("/", "//", "%")
 _DIVISION_BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
 _NUMBERS_AND_BOOL = NUMBERS | {Family.BOOL}
-_EXPONENT_MAX = 128  # Above this, only the powers of -1, 0 and 1 fit in 38 digits.
-_PRODUCT_SCALE_MAX = 20  # The limit on a product's decimal places. Of 38 digits, it leaves 18 before the point.
-_PLACES_MAX = 400  # More decimal places than any float or decimal has.
+
+# Above this, only the powers of -1, 0 and 1 fit in 38 digits.
+_EXPONENT_MAX = 128
+
+# The limit on a product's decimal places. Of 38 digits, it leaves 18 before the point.
+_PRODUCT_SCALE_MAX = 20
+
+# More decimal places than any float or decimal has.
+_PLACES_MAX = 400
 
 
 def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
@@ -71,7 +77,8 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
         scale_max = max(_PRODUCT_SCALE_MAX, *scales)
         drops_places = symbol == "*" and sum(scales) > scale_max
         if symbol in _ARROW_FUNCTIONS and not drops_places and (_wide_bound(left) or _wide_bound(right)):
-            with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
+            # Some result might need more than 38 digits.
+            with suppress(pa.ArrowInvalid):
                 return _calculate_wide(symbol, left, right)
         return _as_decimal_or_int64(_calculate_exactly(symbol, to_exact(left), to_exact(right)), families, scale_max)
 
@@ -160,7 +167,8 @@ def _quotient(left: ScaledIntegers, right: ScaledIntegers) -> pa.Array:
     valid = _valid_in_both(left, right)
     left, right = to_common_scale(left, right)
     dividends = left.units
-    if max(left.bound, right.bound) > FLOAT_INTEGER_MAX:  # NumPy would round the operands first.
+    # NumPy would round the operands first.
+    if max(left.bound, right.bound) > FLOAT_INTEGER_MAX:
         dividends = dividends.astype(object)
     quotients = dividends / _nonzero_divisors(right.units, valid)
     return array_of(quotients.astype(np.float64, copy=False), pa.float64(), valid)
@@ -235,7 +243,8 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
 
     if symbol in ("+", "-") and left_family in MOMENTS and right_family is Family.DURATION:
         return _shift(symbol, left, right, unit)
-    if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):  # Neither or both have a zone.
+    if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):
+        # Neither or both have a zone.
         return exact_array(_calculate_exactly("-", ticks_of(left, unit), ticks_of(right, unit)), pa.duration(unit))
 
     if families == {Family.DURATION} and symbol not in ("*", "**"):

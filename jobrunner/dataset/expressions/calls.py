@@ -22,7 +22,9 @@ from jobrunner.engine.functions.user_function import AWAIT_HINT, UserFunction
 from jobrunner.support.errors import Fatal
 
 _CALLS_PER_REPORT_MAX = 64  # The maximum number of calls between two progress reports.
-_REPORT_INTERVAL_S = 0.001  # If the calls between two reports take longer than this, report again after a single call.
+
+# If the calls between two reports take longer than this, report again after a single call.
+_REPORT_INTERVAL_S = 0.001
 
 
 def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, data_type: pa.DataType) -> pa.Array:

@@ -59,8 +59,12 @@ from jobrunner.support.system.fallback_time import fallback_time
 from jobrunner.support.system.imports import pc
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
-_EXACT_DIGITS = {16: 3, 32: 6, 64: 15}  # The number of decimal digits that a float preserves, by bit width.
-_CASTABLE_PATTERNS = {  # A string can be cast to a type family only if it matches the family's pattern.
+
+# The number of decimal digits that a float preserves, by bit width.
+_EXACT_DIGITS = {16: 3, 32: 6, 64: 15}
+
+# A string can be cast to a type family only if it matches the family's pattern.
+_CASTABLE_PATTERNS = {
     **dict.fromkeys(NUMBERS, r"[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan.*|inf.*)"),
     **dict.fromkeys(MOMENTS, r"\d{4}.*"),  # Dates and timestamps.
     Family.BOOL: "true|false|0|1",

@@ -40,7 +40,9 @@ _MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 # The operator to use if the constant was rounded down to the column's type.
 _AFTER_ROUNDING = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
 _INCOMPARABLE = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
-_INTEGER_BACKED = EXACT | TEMPORAL  # The families (kinds of types) that are stored as integers, including decimals.
+
+# The families (kinds of types) that are stored as integers, including decimals.
+_INTEGER_BACKED = EXACT | TEMPORAL
 
 
 def _check_comparable(families: set[Family]) -> None:
@@ -225,7 +227,8 @@ def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> Value
 
     numbers = [_constant_number(adapt_constant(value, [data_type])) for value in non_null]
     if column_family is Family.FLOAT:
-        floats = [float(number) for number in numbers if float(number) == number]  # This also drops NaN.
+        # This also drops NaN.
+        floats = [float(number) for number in numbers if float(number) == number]
         if 0.0 in floats:
             # Arrow compares bit patterns, so 0.0 would not match -0.0.
             floats.append(-0.0)

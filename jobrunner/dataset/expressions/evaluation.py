@@ -331,7 +331,8 @@ class Evaluator:
             raise type_error(call, arrays, error) from None
 
         parts = []
-        sources = np.empty(rows.length, np.int64)  # For each row, its position in the concatenated parts.
+        # For each row, its position in the concatenated parts.
+        sources = np.empty(rows.length, np.int64)
         start = 0
         for array, (_, positions, _) in zip(arrays, branches, strict=True):
             try:

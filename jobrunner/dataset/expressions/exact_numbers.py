@@ -18,9 +18,15 @@ from jobrunner.data.columns.types import Family, family, unscaled_range
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true, map_distinct
 
 INT64_MAX = 2**63 - 1
-FLOAT_INTEGER_MAX = 2**53  # A float64 represents every integer up to this limit exactly.
-FLOAT_SCALE_MAX = 22  # A float64 represents every power of ten up to this exponent exactly.
-WORD_DIGITS = 18  # An int64 holds any number with this many digits.
+
+# A float64 represents every integer up to this limit exactly.
+FLOAT_INTEGER_MAX = 2**53
+
+# A float64 represents every power of ten up to this exponent exactly.
+FLOAT_SCALE_MAX = 22
+
+# An int64 holds any number with this many digits.
+WORD_DIGITS = 18
 
 _WORD_BITS = 64
 _WORD_MASK = 2**64 - 1

@@ -53,7 +53,9 @@ from jobrunner.support.system.imports import pc
 
 _SHOWN_NAMES = 20
 
-Case = tuple[Expression, Numbers, pa.Array]  # An operand, the positions of the rows that get its values, and those.
+# An operand, the positions of the rows that get its values, and those.
+Case = tuple[Expression, Numbers, pa.Array]
+
 # Returns a generator that computes an operand for the rows at some positions.
 Compute = Callable[[Expression, Numbers], Generator[Any, Operand, pa.Array]]
 

@@ -38,7 +38,8 @@ from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.text import as_text
 from jobrunner.support.system.imports import pc
 
-_POSITION_MAX = 2**62  # Beyond the end of any list, yet safe to add to its length.
+# Beyond the end of any list, yet safe to add to its length.
+_POSITION_MAX = 2**62
 
 
 def as_list_array(array: pa.Array) -> pa.Array:

@@ -36,7 +36,10 @@ _ISO_DATE = rf"[1-9]\d(\d\d-({_DAY_OF_ANY_YEAR})|(0[48]|[2468][048]|[13579][26])
 ISO_TIME = r"([01]\d|2[0-3]):[0-5]\d(:[0-5]\d(\.\d{1,6})?)?"
 _ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3])(:?[0-5]\d)?)"
 _BELOW_MICROSECONDS = re.compile(r"[.,]\d{6}(\d+)")
-_FRACTIONAL_HOUR_OR_MINUTE = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")  # Python would misread the fraction as seconds.
+
+# Python would misread the fraction as seconds.
+_FRACTIONAL_HOUR_OR_MINUTE = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")
+
 _TOKEN = re.compile(r"%[.:]?.|.", re.DOTALL)
 _SHORTHANDS = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%.f": ".%f", "%:z": "%z"}
 _DIRECTIVES = frozenset(f"%{letter}" for letter in "aAwdbBmyYHIpMSfzjUWGuV%")
@@ -113,7 +116,8 @@ def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_of
         moment = _strptime(text, tokens)
     else:
         moment = _iso_datetime(text)
-        if digits := _BELOW_MICROSECONDS.search(text):  # Python's parser drops these digits.
+        # Python's parser drops these digits.
+        if digits := _BELOW_MICROSECONDS.search(text):
             if digits[1][3:].strip("0"):
                 raise ValueError("the text has digits below a nanosecond")
             extra_ns = int(digits[1][:3].ljust(3, "0"))

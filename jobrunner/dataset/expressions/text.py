@@ -20,7 +20,10 @@ _WHITE_SPACE = (
 )
 _POSITION_MAX = 2**31 - 1
 _GROUP_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
-_GROUP_MAX = 9  # In a replacement, RE2 can refer to a group only by a single digit.
+
+# In a replacement, RE2 can refer to a group only by a single digit.
+_GROUP_MAX = 9
+
 # Quoted text, an escape, a class of characters, the start of a group, or any other character.
 _TOKEN = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*\]|\((?:\?P?<\w+>|\?)?|.", re.DOTALL)
 # The letters whose other case has several characters, or depends on the position in the word.

@@ -49,8 +49,13 @@ _USE_APPLY_HINT = (
 _PRINTED_COLUMN = re.compile(r'\bcol\(".*"\)')
 _PLAIN_FUNCTIONS = ("coalesce", "min_horizontal", "max_horizontal", "concat_str", "concat_list", "from_epoch")
 _EPOCH_UNITS = ("d", "s", "ms", "us", "ns")
-_SHIFT_MAX = 100_000  # A task holds this many rows in memory.
-_PADDED_LENGTH_MAX = 10_000  # A batch of longer strings could exceed the 2 GiB of a text column.
+
+# A task holds this many rows in memory.
+_SHIFT_MAX = 100_000
+
+# A batch of longer strings could exceed the 2 GiB of a text column.
+_PADDED_LENGTH_MAX = 10_000
+
 _FOREIGN_METHODS = {
     "astype": "cast(type)",
     "between": "is_between(lower_bound, upper_bound)",
@@ -1537,7 +1542,8 @@ def rewritten(expression: Expression, change: Callable[[Expression], Expression]
 # --- printing --------------------------------------------------------------------------------------------------------
 
 
-_Piece = str | Expression | list["_Piece"]  # Text, or a node or list that has yet to be converted to text.
+# Text, or a node or list that has yet to be converted to text.
+_Piece = str | Expression | list["_Piece"]
 
 
 def _join_pieces(separator: str, pieces: Iterable[_Piece]) -> list[_Piece]:

@@ -43,9 +43,13 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 from jobrunner.protocol.values import ResourceRequest
 
-BRANCHES_MAX = (EDGES_MAX - 1) // 2  # The limit per input of a stage, which has two inputs if it is a join.
+# The limit per input of a stage, which has two inputs if it is a join.
+BRANCHES_MAX = (EDGES_MAX - 1) // 2
+
 _NAMED_CALLS_MAX = 4
-_NAME_CHARS_MAX = 22  # Leaves room for the suffixes of the stages that the graph adds.
+
+# Leaves room for the suffixes of the stages that the graph adds.
+_NAME_CHARS_MAX = 22
 
 
 class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 
 Sink = Literal["rows", "lines", "count", "pickles", "encoded"]  # What the output receives.
 
-FUSED_OPERATORS_MAX = 100  # Each operator adds a few frames to the task's call stack.
+# Each operator adds a few frames to the task's call stack.
+FUSED_OPERATORS_MAX = 100
+
 _SHOWN_COLUMNS = 40
 
 

@@ -250,7 +250,8 @@ def _matching_files(
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
     """Give `checks=` their own copies of nodes, so that files read only by checks cannot affect the output's types."""
-    check_files = {}  # For each source, the files that only checks read.
+    # For each source, the files that only checks read.
+    check_files = {}
     for read in reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
             loaded_urls = {file.url for file in read.incremental.files}

@@ -56,7 +56,8 @@ logger = logging.getLogger(__name__)
 
 Types = dict[str, "pa.DataType"]
 
-_SEARCHED_BLOCKS_MAX = 32  # JSON blocks to search for a field that may be absent; at least one per sampled file.
+# JSON blocks to search for a field that may be absent; at least one per sampled file.
+_SEARCHED_BLOCKS_MAX = 32
 
 
 def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> ResolvedPlan:
@@ -147,7 +148,8 @@ def _with_expected_columns(
                 format, recorded_columns=tuple(sorted(expected.recorded.keys() - expected.types.keys()))
             )
             if not sink.row_policy():
-                format = with_hints(format, table_columns=tuple(expected.types))  # Type errors then suggest on_error.
+                # Type errors then suggest on_error.
+                format = with_hints(format, table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     return with_reads(root, with_expected)
@@ -170,7 +172,8 @@ def checked_columns(root: Node) -> tuple[str, ...] | None:
 
 def non_inferred_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     """Return the output's columns whose types were not inferred from CSV, or None if no type was inferred."""
-    fixed_names = set(plan.unparsed)  # The columns that stay text until the writer parses them.
+    # The columns that stay text until the writer parses them.
+    fixed_names = set(plan.unparsed)
     has_inferred_type = False
     for node in reads_of(output_of(plan.root)):
         if _infers_from_text(node) and plan.is_typed(node):

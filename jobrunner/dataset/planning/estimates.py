@@ -29,16 +29,24 @@ from jobrunner.support.spec.plan_values import InputFile
 
 # A join side that exceeds these limits is broadcast only on request.
 TABLE_BYTES_MAX = 32 << 20  # The size in Arrow, including the hash index.
-RECORD_BYTES_MAX = 10 << 20  # For a join of Python records, which take several times this much memory.
+
+# For a join of Python records, which take several times this much memory.
+RECORD_BYTES_MAX = 10 << 20
+
 RECORDS_MAX = 200_000
 # A broadcast side that turns out larger than this stays on disk. Footers can understate the size of strings.
 BROADCAST_MEMORY_BYTES_MAX = 2 * TABLE_BYTES_MAX
 
-LARGE_INPUT_BYTES = 4 << 30  # Above this input size, the overhead of an extra stage is negligible.
+# Above this input size, the overhead of an extra stage is negligible.
+LARGE_INPUT_BYTES = 4 << 30
 
 _INDEX_BYTES_PER_ROW = 8  # The overhead of a broadcast table's hash index.
-_COMPUTED_VALUE_BYTES = 32  # The assumed size of a computed value: that of a decimal256, the widest number.
-_HEAD_BYTES = 1 << 16  # This much of a text file is read to estimate the length of its lines.
+
+# The assumed size of a computed value: that of a decimal256, the widest number.
+_COMPUTED_VALUE_BYTES = 32
+
+# This much of a text file is read to estimate the length of its lines.
+_HEAD_BYTES = 1 << 16
 
 
 class Estimates:
@@ -84,7 +92,8 @@ class Estimates:
         if not self._plan.is_typed(node):
             return None
         if node in self._plan.scans:
-            return self._plan.pruned_source(node).size  # Without the columns and files that the scan skips.
+            # Without the columns and files that the scan skips.
+            return self._plan.pruned_source(node).size
 
         size = self._derived_size(node)
         if node.functions and self._plan.edges(node)[0].lineage.named:

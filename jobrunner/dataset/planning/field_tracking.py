@@ -32,7 +32,8 @@ from jobrunner.dataset.records.field_notes import (
     NoteFields,
 )
 
-_WantedField = tuple[tuple[str, ...], str]  # The path of a field, and the key of the error if no record has it.
+# The path of a field, and the key of the error if no record has it.
+_WantedField = tuple[tuple[str, ...], str]
 
 
 class FieldTracker:
@@ -107,7 +108,8 @@ class FieldTracker:
     def after(self, node: Node, branch: Branch, step: FieldStep) -> Branch:
         """Extend a branch of a node with the `step` that describes how the node changes the fields."""
         if not self._needed[node] or self._plan.is_typed(node):
-            step = FieldStep(keeps_others=False)  # The tracking ends here.
+            # The tracking ends here.
+            step = FieldStep(keeps_others=False)
         defines_all_fields = step.added and not step.keeps_others
         if branch.tracks_fields or defines_all_fields:
             return replace(branch.with_step(step), tracks_fields=step.keeps_others or bool(step.added))

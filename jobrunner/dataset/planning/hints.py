@@ -68,7 +68,8 @@ def has_filters(root: Node) -> bool:
 
 
 def without_functions(expression: Expression) -> Expression:
-    if functions_in(expression):  # It calls a user's function.
+    if functions_in(expression):
+        # It calls a user's function.
         return UNKNOWN_COLUMN
     return expression
 

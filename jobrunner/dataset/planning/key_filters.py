@@ -27,9 +27,14 @@ from jobrunner.dataset.planning.pushdown import input_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.protocol.client import EDGES_MAX
 
-_STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
-_ROWS_MAX = 1 << 27  # The keys of more rows than this are unlikely to fit in a filter.
-_UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filters only a side this many times larger.
+# The assumed size of a row, for a source whose row count is unknown.
+_STORED_ROW_BYTES = 50
+
+# The keys of more rows than this are unlikely to fit in a filter.
+_ROWS_MAX = 1 << 27
+
+# An unfiltered side often contains every key, so it filters only a side this many times larger.
+_UNFILTERED_RATIO = 3
 
 _Edge = tuple[Node, int]  # A consumer, and the position of one of its inputs.
 

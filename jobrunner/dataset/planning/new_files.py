@@ -42,17 +42,20 @@ def refuse_limits(root: Node) -> None:
 
 def refuse_joins(root: Node) -> None:
     """Raise SpecError for a join that would lose rows, or mistake those of earlier runs for missing ones."""
-    urls: dict[Node, set[str]] = defaultdict(set)  # The URLs of the incremental sources that each node depends on.
+    # The URLs of the incremental sources that each node depends on.
+    urls: dict[Node, set[str]] = defaultdict(set)
     for read in reads_of(root):
         if read.incremental:
             table_ids = [table.table_id for table in read.incremental.tables]
             urls[read].update(table_ids or map(canonical_url, parse_urls("input", read.source.urls)))
 
-    new_row_nodes = set[Node]()  # The nodes whose rows all derive from new rows.
+    # The nodes whose rows all derive from new rows.
+    new_row_nodes = set[Node]()
     output_nodes = set(topological(output_of(root)))
     for node in topological(root):
         urls[node].update(*(urls[source] for source in node.inputs))
-        preserved = list(node.inputs)  # The inputs whose rows are kept even without a match.
+        # The inputs whose rows are kept even without a match.
+        preserved = list(node.inputs)
         for edge in (edge for edge in edges_of(node) if edge.use.is_join_side):
             other = node.inputs[1 - edge.position]
             if urls[edge.source] and urls[other] and urls[edge.source] != urls[other]:

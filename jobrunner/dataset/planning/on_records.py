@@ -108,7 +108,8 @@ class RecordPlanner:
         if type(format := source.format) is JsonLines:
             source = dataclasses.replace(source, format=with_hints(format, used_fields=self._used_fields(node)))
             known_names = format.columns
-            if node.incremental and node.expected and not known_names:  # New files may lack expected fields.
+            # New files may lack expected fields.
+            if node.incremental and node.expected and not known_names:
                 known_names = sorted({*node.expected.optional, *format.types})
 
         branch = Branch(source=source, read=node, calls=(node.call,))
@@ -167,7 +168,8 @@ class RecordPlanner:
 
         assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"
         limits = node.limits
-        if limits.rate:  # Each step of the dataset has its own rate limit.
+        # Each step of the dataset has its own rate limit.
+        if limits.rate:
             self._rate_limit_count += 1
             limits = replace(limits, group=self._rate_limit_count)
 

@@ -45,7 +45,8 @@ def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
     """Give each consumer of columnar files its own scan, with its own columns and filters, instead of a stored copy."""
     all_nodes = topological(plan.root)
-    if sum(len(node.inputs) for node in all_nodes) < len(all_nodes):  # No node has several consumers.
+    if sum(len(node.inputs) for node in all_nodes) < len(all_nodes):
+        # No node has several consumers.
         return plan
     repeatable = set[Node]()
 

@@ -37,7 +37,8 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     all_nodes = topological(plan.root)
     uses = use_counts(plan.root)
     incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
-    remaining: dict[Node, list[_Condition]] = {}  # The conditions that cannot move to each node's inputs.
+    # The conditions that cannot move to each node's inputs.
+    remaining: dict[Node, list[_Condition]] = {}
     on_shared_inputs: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
     for node in reversed(all_nodes):
         remaining[node], per_input = _push_through_node(plan, node, incoming[node])

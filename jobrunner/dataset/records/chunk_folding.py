@@ -23,7 +23,9 @@ from jobrunner.dataset.tables.batches import concatenated, piece_bytes, take
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 
 _BUFFERED_ROWS_MAX = 8 * BATCH_ROWS
-_ROWS_PER_GROUP_MIN = 4  # Below this, partial results take longer to shuffle than the rows.
+
+# Below this, partial results take longer to shuffle than the rows.
+_ROWS_PER_GROUP_MIN = 4
 
 
 class ChunkFolder:

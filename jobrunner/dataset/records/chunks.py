@@ -34,7 +34,10 @@ _Error = TypeVar("_Error", bound=BaseException)
 _FIRST_CHUNK_ROWS = 16
 _CHUNK_ROWS_MAX = 2_048
 _CHUNK_BYTES = 8 << 20
-_SIZE_SAMPLE_INTERVAL = 17  # Records between size samples. It is odd, in case large and small records alternate.
+
+# Records between size samples. It is odd, in case large and small records alternate.
+_SIZE_SAMPLE_INTERVAL = 17
+
 _struct_fields = lru_cache(msgspec.structs.fields)
 
 

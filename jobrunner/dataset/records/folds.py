@@ -136,7 +136,8 @@ class _QuantileFold(reducers.BuiltinReducer, frozen=True):
         for value_type in set(map(type, values)):
             if value_type is bool or not issubclass(value_type, Real | Decimal) or value_type.__name__ == "timedelta64":
                 raise TypeError("a quantile needs numbers")
-        numbers = [number + 0.0 for number in map(float, values) if number == number]  # The sum turns -0.0 into 0.0.
+        # The sum turns -0.0 into 0.0.
+        numbers = [number + 0.0 for number in map(float, values) if number == number]
         return array("d", numbers).tobytes()
 
     def _merge(self, left: bytes | _SpillingNumbers, right: bytes) -> _SpillingNumbers:

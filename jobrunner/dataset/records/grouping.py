@@ -32,10 +32,14 @@ from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
 from jobrunner.support.errors import Fatal
 
-_CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
+# Values that are folded at once. They stay in the CPU cache for all reducers.
+_CHUNK_VALUES = 2_048
+
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
 _TOP_BYTES_MAX = 32 << 20  # The memory limit for the candidates of a top-N.
-_TIED_RECORDS = 256  # `ByOrder` gives this many consecutive records one position, since equal keys shuffle faster.
+
+# `ByOrder` gives this many consecutive records one position, since equal keys shuffle faster.
+_TIED_RECORDS = 256
 
 
 class Keyed(operators.Operator, frozen=True):
@@ -76,7 +80,8 @@ class ByOrder(Keyed, frozen=True):
     branch: int = 0  # The index of this stage among the shuffle's inputs, and the first part of each position.
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        families = set[KeyFamily]()  # The kinds of values in each key field, such as text or numbers.
+        # The kinds of values in each key field, such as text or numbers.
+        families = set[KeyFamily]()
         yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
         # Every reduce task receives the key None first, and checks these key types.
         yield None, sorted(families)

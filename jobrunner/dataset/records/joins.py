@@ -38,8 +38,12 @@ from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.support.errors import Fatal
 
-KeyFamily = tuple[int, str]  # The position in a tuple key (-1 for a scalar key), and the `_family_of` the value there.
-Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row (None if it is not a row).
+# The position in a tuple key (-1 for a scalar key), and the `_family_of` the value there.
+KeyFamily = tuple[int, str]
+
+# A right record, and the fields that it adds to a row (None if it is not a row).
+Match = tuple[object, Fields | None]
+
 Value = TypeVar("Value")
 
 _PLAIN_KEY_TYPES = frozenset({NoneType, int, str, bytes})  # For these types, a dict and the shuffle agree on equality.
@@ -58,7 +62,9 @@ _RIGHT = b"\0right"
 
 _CHUNK_BYTES = 64 << 10  # The bytes of pickled records that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
-_IN_MEMORY_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
+
+# Pickled size of the right records of one key that stay in memory.
+_IN_MEMORY_BYTES_MAX = 2 << 20
 
 
 class Summary(msgspec.Struct):
@@ -151,7 +157,8 @@ class KeyTypes:
             self._reported |= families
             self._on_families(families)
         is_null = len(families) < len(elements)
-        if not any(isinstance(value, datetime) for value in elements.values()):  # Datetimes may be naive or aware.
+        # Datetimes may be naive or aware.
+        if not any(isinstance(value, datetime) for value in elements.values()):
             self._is_null_by_type[types] = is_null
         return is_null
 
@@ -747,9 +754,11 @@ class _JoinTable:
         is_null = KeyTypes(self._right.key_families.update).is_null
         keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
         example_by_type = dict(zip(map(type, keys), keys, strict=True))
-        if example_by_type.keys() <= _PLAIN_KEY_TYPES:  # The keys need no conversion.
+        if example_by_type.keys() <= _PLAIN_KEY_TYPES:
+            # The keys need no conversion.
             for key in example_by_type.values():
-                is_null(key)  # This reports the key's type family.
+                # This reports the key's type family.
+                is_null(key)
             return keys
         return [None if is_null(key) else _lookup_key(key) for key in keys]
 

@@ -19,7 +19,8 @@ from jobrunner.dataset.fields import blame
 from jobrunner.dataset.operators import Operator, ToTypedRows, copied_chunks
 from jobrunner.support.errors import Fatal
 
-FieldPath = tuple[str, ...]  # A column's name, and then those of struct fields. It passes through lists of structs.
+# A column's name, and then those of struct fields. It passes through lists of structs.
+FieldPath = tuple[str, ...]
 
 
 def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:

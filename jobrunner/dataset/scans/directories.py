@@ -48,7 +48,8 @@ def prune_by_directories(
     if not source.infers_types:
         choices.reverse()
     types = next((choice for choice in choices if _is_well_typed(condition, choice)), choices[0])
-    overridden: dict[InputFile, set[str]] = {}  # The partition columns for which a file stores its own values.
+    # The partition columns for which a file stores its own values.
+    overridden: dict[InputFile, set[str]] = {}
 
     def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
         if name in strings and has_bounds(data_type):

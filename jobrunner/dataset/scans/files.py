@@ -51,7 +51,8 @@ from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, CorruptData, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
-_FOOTERS_MAX = 256  # The number of files whose row groups are pruned in one pass.
+# The number of files whose row groups are pruned in one pass.
+_FOOTERS_MAX = 256
 
 
 def open_files(
@@ -250,7 +251,8 @@ class _FileScan(Scan):
             return None
         if size is None:
             return None
-        row_bytes = 0  # The memory per row for the columns that come from paths.
+        # The memory per row for the columns that come from paths.
+        row_bytes = 0
         for name in self._partitions.keys() & set(schema.names):
             lengths = (len(self._format.open_source().path_texts(file).get(name) or "") for file in files)
             row_bytes += CONSTANT_BYTES + max(lengths, default=0)

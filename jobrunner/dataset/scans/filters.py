@@ -18,8 +18,13 @@ from jobrunner.dataset.scans.pruning import may_match
 _SYMBOLS = {"==": "=", "!=": "<>", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
 _MIRRORED = {"==": "=", "!=": "<>", "<": ">", "<=": ">=", ">": "<", ">=": "<="}  # For swapped operands.
 _NULL_TESTS = {"is_null": "IS NULL", "is_not_null": "IS NOT NULL"}
-_LISTED_VALUES_MAX = 1_000  # IN lists are limited because every split stores a copy of the condition.
-_COMPARISONS_MAX = 100  # SQLite limits the depth of an expression.
+
+# IN lists are limited because every split stores a copy of the condition.
+_LISTED_VALUES_MAX = 1_000
+
+# SQLite limits the depth of an expression.
+_COMPARISONS_MAX = 100
+
 _ALWAYS = Junction("AND")
 
 

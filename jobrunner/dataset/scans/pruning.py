@@ -32,8 +32,11 @@ from jobrunner.dataset.expressions.tree import (
 
 RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # (column name, type) -> the range in each block.
 
-_LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
-_DEPTH_MAX = 50  # The deepest nesting of &, | and ~ that is analyzed. Deeper parts rule out nothing.
+# A longer list in `is_in` is compared only by its smallest and largest value.
+_LISTED_VALUES_MAX = 200
+
+# The deepest nesting of &, | and ~ that is analyzed. Deeper parts rule out nothing.
+_DEPTH_MAX = 50
 
 
 def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
@@ -98,9 +101,11 @@ class _RangeEvaluator:
         if isinstance(condition, Call) and condition.name == "~":
             return of_part(condition.operands[0]).negated()
 
-        if functions_in(condition):  # It calls a user's function.
+        if functions_in(condition):
+            # It calls a user's function.
             return self._unknown
-        is_exact = np.ones(self._blocks, bool)  # The blocks in which each column has only one value.
+        # The blocks in which each column has only one value.
+        is_exact = np.ones(self._blocks, bool)
         for name in columns_in(condition):
             is_exact &= self._bounds(name).is_constant
         if not is_exact.any():
@@ -174,7 +179,8 @@ class _RangeEvaluator:
 
     def _test_is_in(self, subject: Expression, listed: Sequence[object]) -> _Outcomes:
         values = [value for value in listed if value is not None]
-        if any(value != value for value in values):  # NaN cannot be compared with bounds.
+        # NaN cannot be compared with bounds.
+        if any(value != value for value in values):
             return self._unknown
         if len(values) <= _LISTED_VALUES_MAX:
             may_be_true: Mask = np.zeros(self._blocks, bool)

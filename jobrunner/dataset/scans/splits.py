@@ -17,7 +17,8 @@ from jobrunner.dataset.scans.filters import ExpressionFilter
 from jobrunner.dataset.scans.interface import PrunedSource, Scan
 from jobrunner.support.errors import BadInput
 
-_LOCAL_SPLIT_BYTES = 1 << 20  # A split without files may hold a copy of its rows, so keep it small in this process.
+# A split without files may hold a copy of its rows, so keep it small in this process.
+_LOCAL_SPLIT_BYTES = 1 << 20
 
 
 def open_splits(urls: Sequence[str], format: InputFormat, context: ReadContext) -> Scan | None:

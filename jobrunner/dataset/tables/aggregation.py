@@ -62,8 +62,12 @@ from jobrunner.support.errors import Fatal
 Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", "distinct", "quantile"]
 Floats = npt.NDArray[np.float64]
 
-_ROWS_PER_GROUP = 16  # Before the next fold, collect this many input rows for each group of the previous fold.
-_FOLDED_ROWS_MIN = 1 << 15  # Small batches are collected up to this size, because each fold has a fixed cost.
+# Before the next fold, collect this many input rows for each group of the previous fold.
+_ROWS_PER_GROUP = 16
+
+# Small batches are collected up to this size, because each fold has a fixed cost.
+_FOLDED_ROWS_MIN = 1 << 15
+
 _GROUP_BYTES = 32  # The memory overhead of folding, per row.
 
 
@@ -320,11 +324,13 @@ class FoldRows(OnBatches, frozen=True):
         column = rows.column(state.source)
         if state.fold == "quantile":
             floats = _as_floats(column)
-            numbers = float_values(floats) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
+            # Adding 0.0 turns -0.0 into 0.0.
+            numbers = float_values(floats) + 0.0
             is_number = both_valid(~np.isnan(numbers), validity(floats), len(floats))
             column = array_of(numbers, pa.float64(), is_number)
         else:
-            column = comparable(column)  # Integers, decimals or bytes, with the same equality as the values.
+            # Integers, decimals or bytes, with the same equality as the values.
+            column = comparable(column)
         values = with_columns(select_columns(rows, self.grouping.keys), {state.values_name: column})
         valid = validity(column)
         if valid is None:
@@ -433,7 +439,8 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
     if result.state.fold == "moments":
         sizes, _, _, squares = map(float_values, states.flatten())
         return array_of(np.sqrt(squares / np.maximum(sizes - 1, 1)), pa.float64(), sizes > 1)
-    if result.state.fold in ("list", "top") and states.null_count:  # There were no rows at all.
+    if result.state.fold in ("list", "top") and states.null_count:
+        # There were no rows at all.
         return folding.joined_lists(states, groups_of(groups, ()))
     return states
 

@@ -32,8 +32,12 @@ Columns = dict[str, pa.Array]
 
 BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _OFFSET_BYTES = 4
-_KERNEL_ROW_BYTES = 64  # The memory overhead per row of indexing or grouping, excluding copies of the row.
-_PIECE_BYTES_MIN = 1 << 14  # Below this size, the overhead per batch outweighs the memory saved.
+
+# The memory overhead per row of indexing or grouping, excluding copies of the row.
+_KERNEL_ROW_BYTES = 64
+
+# Below this size, the overhead per batch outweighs the memory saved.
+_PIECE_BYTES_MIN = 1 << 14
 
 
 def columns_of(batch: pa.RecordBatch) -> Columns:

@@ -53,7 +53,9 @@ from jobrunner.support.errors import Fatal
 
 T = TypeVar("T")
 
-_ITEM_BYTES = 24  # The memory for one item of a list while it is exploded, or as a Python value.
+# The memory for one item of a list while it is exploded, or as a Python value.
+_ITEM_BYTES = 24
+
 _COMPUTED_VALUES_MAX = 1 << 21  # The limit on rows times computed columns in one batch.
 
 

@@ -54,4 +54,5 @@ def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
     # A pre-aggregation may group by these columns, but not aggregate them.
     if isinstance(operator, FoldRows):
         return names.isdisjoint(state.source for state in operator.grouping.states)
-    return isinstance(operator, RowsWhere | ApplyKeyFilter)  # These only drop rows.
+    # These only drop rows.
+    return isinstance(operator, RowsWhere | ApplyKeyFilter)

@@ -25,10 +25,15 @@ from jobrunner.support.errors import Fatal
 
 Part = tuple[int, pa.RecordBatch]  # A partition number, and rows for that partition.
 
-LEVELS_MAX = 3  # The maximum recursion depth when a task's input is divided into buckets.
+# The maximum recursion depth when a task's input is divided into buckets.
+LEVELS_MAX = 3
+
 _SPLIT_COLUMN = f"{HIDDEN_PREFIX}split"
 _BUCKETS_MAX = 64
-_BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
+
+# A position has the branch in its top bits, then the task, and then the row.
+_BRANCH_SHIFT = 60
+
 _TASK_SHIFT = 36
 _RANDOM_BLOCK_RECORDS = 4_096
 _SPLITMIX_INCREMENT = np.uint64(0x9E3779B97F4A7C15)

@@ -41,7 +41,9 @@ from jobrunner.support.errors import Fatal
 MOMENTS = pa.struct(dict.fromkeys(("count", "origin", "mean", "squared_deviations"), pa.float64()))
 
 _INT64 = np.iinfo(np.int64)
-_SUM_EXTRA_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.
+
+# A sum of up to 2**63 values has at most this many more digits than one value.
+_SUM_EXTRA_DIGITS = 19
 
 
 def count(column: pa.Array | None, groups: Groups) -> pa.Array:

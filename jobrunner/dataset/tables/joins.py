@@ -53,7 +53,10 @@ from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.system.imports import pc
 
 _MISSING = -1
-_PROBE_STEPS = 3  # After this many steps of linear probing, a lookup falls back to binary search.
+
+# After this many steps of linear probing, a lookup falls back to binary search.
+_PROBE_STEPS = 3
+
 # Arrow's `index_in` rebuilds its hash table for each batch, so it needs this many lookups per value to pay off.
 _PROBES_PER_VALUE = 8
 

@@ -32,20 +32,39 @@ from jobrunner.support.system.imports import pc
 
 KEYS_MAX = 1 << 24
 _FILTER_BYTES_MAX = 32 << 20
-_SKEW_FACTOR = 4  # A task may send this many times its share of KEYS_MAX.
-_BLOOM_BITS_PER_KEY = 16  # This gives a false positive rate below 1%.
-_BITMAP_BITS_PER_KEY = 256  # If a bitmap would need more bits than this, a Bloom filter is used.
-_SMALL_BITMAP_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
-_DENSE_BYTES_PER_KEY = 4  # Up to this many bitmap bytes per key, bits are set much faster via an array of booleans.
+
+# A task may send this many times its share of KEYS_MAX.
+_SKEW_FACTOR = 4
+
+# This gives a false positive rate below 1%.
+_BLOOM_BITS_PER_KEY = 16
+
+# If a bitmap would need more bits than this, a Bloom filter is used.
+_BITMAP_BITS_PER_KEY = 256
+
+# A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
+_SMALL_BITMAP_BITS = 1 << 23
+
+# Up to this many bitmap bytes per key, bits are set much faster via an array of booleans.
+_DENSE_BYTES_PER_KEY = 4
+
 _PATTERN_BITS = 12  # The number of hash bits that select one of `_PATTERNS`.
-_SLICE_ROWS = 1 << 15  # Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
+
+# Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
+_SLICE_ROWS = 1 << 15
+
 # If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
 _SELECTIVITY_MAX = 0.8
-_BYPASSED_BATCHES = 7  # The number of batches that skip the filter after a batch exceeds `_SELECTIVITY_MAX`.
+
+# The number of batches that skip the filter after a batch exceeds `_SELECTIVITY_MAX`.
+_BYPASSED_BATCHES = 7
 
 # The stages exchange single-column batches with these column names. A key column's bounds use that column's name.
 _FINGERPRINTS = "fingerprints"
-_TOO_MANY = "too many"  # A task exceeded its limit on keys, so its fingerprints are incomplete.
+
+# A task exceeded its limit on keys, so its fingerprints are incomplete.
+_TOO_MANY = "too many"
+
 _BITMAP_START = "bitmap start"
 _WORDS = "words"  # The bits of the bitmap or Bloom filter, as 64-bit words.
 

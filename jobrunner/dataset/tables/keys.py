@@ -37,13 +37,23 @@ from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 from jobrunner.support.system.imports import pc
 
-_CODES_MAX = 1 << 32  # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
+# The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
+_CODES_MAX = 1 << 32
+
 _INT64_MAX = (1 << 63) - 1
-_HASH_SLICE_ROWS = 1 << 14  # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
-_ROWS_PER_CODE = 16  # With at least this many rows per code, `groups_of` treats the groups as few and large.
+
+# Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
+_HASH_SLICE_ROWS = 1 << 14
+
+# With at least this many rows per code, `groups_of` treats the groups as few and large.
+_ROWS_PER_CODE = 16
+
 _SIGN_BIT = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
-_ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)  # Multiplying by an odd number modulo 2**64 causes no collisions.
+
+# Multiplying by an odd number modulo 2**64 causes no collisions.
+_ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)
+
 _NULL_TAG = b"\1"
 _VALUE_TAG = b"\2"
 _NAN_NUMBER = 0x7FF8000000000000  # The integer to which `comparable` maps every NaN.
@@ -150,7 +160,8 @@ def _joined_bytes(*parts: pa.Array | pa.Scalar) -> pa.Array:
 def _ordered_numbers(column: pa.Array) -> Integers:
     data_type = column.type
     if pa.types.is_floating(data_type):
-        floats = float_values(column) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
+        # Adding 0.0 turns -0.0 into 0.0.
+        floats = float_values(column) + 0.0
         bits = floats.view(np.int64)
         bits[np.isnan(floats)] = _NAN_NUMBER
         # Invert the magnitude bits of negative floats, so that they sort correctly.
@@ -337,7 +348,8 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
     if codes.limit > len(batch):
         codes = _compacted(codes)
 
-    spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()  # What an int64 has left for the key.
+    # What an int64 has left for the key.
+    spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()
     distances = (numbers - numbers.min()).view(np.uint64)
     distances >>= np.uint64(max(0, int(distances.max()).bit_length() - spare_bits))
     coarse_codes = Codes(codes.numbers << spare_bits | distances.view(np.int64), codes.limit << spare_bits)

@@ -75,17 +75,31 @@ from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
 from jobrunner.support.system.imports import pc
 
-_DELETES = f"{HIDDEN_PREFIX}deletes"  # Whether a new row deletes its key: its `delete_if`, with False for null.
-_SEQUENCE = f"{HIDDEN_PREFIX}sequence"  # A row's `sequence_by`, with null for NaN. Per key, the highest wins.
-_FILE = f"{HIDDEN_PREFIX}file"  # For an old row: file index * number of tasks + index of the task that read it.
-_ROW = f"{HIDDEN_PREFIX}row"  # An old row's position among the undeleted rows of its file, or _KEPT_ROW.
+# Whether a new row deletes its key: its `delete_if`, with False for null.
+_DELETES = f"{HIDDEN_PREFIX}deletes"
+
+# A row's `sequence_by`, with null for NaN. Per key, the highest wins.
+_SEQUENCE = f"{HIDDEN_PREFIX}sequence"
+
+# For an old row: file index * number of tasks + index of the task that read it.
+_FILE = f"{HIDDEN_PREFIX}file"
+
+# An old row's position among the undeleted rows of its file, or _KEPT_ROW.
+_ROW = f"{HIDDEN_PREFIX}row"
+
 _RANGES = f"{HIDDEN_PREFIX}ranges"  # The only column of a batch with encoded KeyRanges.
 _HASH_COLUMN_PREFIX = f"{HIDDEN_PREFIX}hashed_"
-_KEPT_ROW = -1  # Marks an old row that matches a new row, but wins against it and so stays unchanged.
 
-_SENT_INTERVALS_MAX = 2 * INTERVALS_MAX  # The limit on the total number of intervals that one task sends.
+# Marks an old row that matches a new row, but wins against it and so stays unchanged.
+_KEPT_ROW = -1
+
+# The limit on the total number of intervals that one task sends.
+_SENT_INTERVALS_MAX = 2 * INTERVALS_MAX
+
 _INTERVALS_MIN = 16
-_WRITER_BYTES = 64 << 20  # Up to this many bytes of new rows go to one task, so that a small merge adds few files.
+
+# Up to this many bytes of new rows go to one task, so that a small merge adds few files.
+_WRITER_BYTES = 64 << 20
 
 
 def _table_files() -> TableFiles:
@@ -369,7 +383,8 @@ class Decide(Operator, frozen=True):
 
         partitions = task().output_partitions
         writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
-        writer = partitions - 1 - task().partition % writers  # Prefer the last tasks, which rewrite fewer files.
+        # Prefer the last tasks, which rewrite fewer files.
+        writer = partitions - 1 - task().partition % writers
 
         rows = chain(self._matching_old_rows(old, new), _batches_with(_DELETES, new))
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.

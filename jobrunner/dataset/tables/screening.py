@@ -48,7 +48,8 @@ class RecordScreen(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[object]:
         check = _RowCheck(self.rule, self.fixed_names)
         cursor = task_cursor()
-        marks: list[CursorMark] = []  # The position in the input of each record of the current chunk.
+        # The position in the input of each record of the current chunk.
+        marks: list[CursorMark] = []
 
         def records_with_marks() -> Iterator[object]:
             for record in items:
@@ -150,7 +151,8 @@ class _RowCheck:
                 dismiss(_NO_VALUE_FITS_KEY.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:
-        if all(isinstance(record, dict) for record in records[rows]):  # The writer refuses anything else.
+        # The writer refuses anything else.
+        if all(isinstance(record, dict) for record in records[rows]):
             self._check(self._columns.convert_rows(row_values.capture_rows(records[rows])))
         return records[rows]
 

@@ -47,9 +47,14 @@ from jobrunner.support.system.imports import pc
 
 Floats = npt.NDArray[np.float64]
 
-_SORT_EXPANSION = 6  # Sorting narrow rows takes this many times their memory.
+# Sorting narrow rows takes this many times their memory.
+_SORT_EXPANSION = 6
+
 _MERGED_RUNS_MAX = 32
-_STAGE_KEYS = 16_384  # The usual number of keys that a stage samples. Many tasks or reducers need more.
+
+# The usual number of keys that a stage samples. Many tasks or reducers need more.
+_STAGE_KEYS = 16_384
+
 _TASK_KEYS = 1_024  # The usual size of one task's sample.
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)  # The fractional part of the golden ratio, times 2**64.
 _TASK_OFFSET_STEP = 0x6A09E667F3BCC909  # The fractional part of the square root of 2, times 2**64.
@@ -193,7 +198,8 @@ class SampleKeys(Partitioner, frozen=True):
         )
 
         sample: list[pa.RecordBatch] = []
-        numbers: list[Integers] = []  # The numbers of the sampled rows within the task.
+        # The numbers of the sampled rows within the task.
+        numbers: list[Integers] = []
         stride = 1
         rows_seen = 0
         for batch in items:

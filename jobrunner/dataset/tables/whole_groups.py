@@ -17,7 +17,9 @@ from jobrunner.dataset.tables.batches import full_batches
 from jobrunner.engine.functions.context import task
 from jobrunner.support.errors import Fatal
 
-_COPIES = 4  # A task must hold a group, its conversion, the function's result, and a copy of that.
+# A task must hold a group, its conversion, the function's result, and a copy of that.
+_COPIES = 4
+
 _RESULT_ROWS = 4_096  # The results of small groups are combined up to this size.
 
 

@@ -27,7 +27,8 @@ from jobrunner.dataset.tables.keys import Groups, float_values, group_starts, gr
 from jobrunner.dataset.tables.sorting import with_group_starts
 from jobrunner.support.errors import Fatal
 
-_SHORT_RUN_ROWS = 128  # Floats in runs up to this length are summed side by side, and longer runs one after another.
+# Floats in runs up to this length are summed side by side, and longer runs one after another.
+_SHORT_RUN_ROWS = 128
 
 
 class WindowOperator(OnBatches, frozen=True):

@@ -35,9 +35,15 @@ T = TypeVar("T")
 
 IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs that a task starts inherit.
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
-COUNTERS_MAX = 500  # All counters must fit in one message.
+
+# All counters must fit in one message.
+COUNTERS_MAX = 500
+
 NAME_CHARS_MAX = 200
-_TASKS_WITH_DETAIL = 4  # Only a stage's first tasks report the `detail` of an error, to keep the masters' log small.
+
+# Only a stage's first tasks report the `detail` of an error, to keep the masters' log small.
+_TASKS_WITH_DETAIL = 4
+
 _BUILT_IN_COUNTERS = re.compile(
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
     r"|input\.unreadable_records|join\.filtered_rows|output\.(inserted|updated|deleted|merged|rows_to_write)",
@@ -367,7 +373,9 @@ class Task:
 
 _current: Task | None = None
 _counters_outside_task: dict[str, Counter] = {}  # Counters used outside a task, as in a unit test.
-_files: dict[str, str] = {}  # The paths of the files that ship with the current job, by name.
+
+# The paths of the files that ship with the current job, by name.
+_files: dict[str, str] = {}
 
 
 def set_files(files: dict[str, str]) -> None:

@@ -63,11 +63,18 @@ _INT64 = _NUMBER + b"\x80"
 _MINUS_INFINITY = _NUMBER + b"\x7e"
 _INFINITY = _NUMBER + b"\x82"
 NAN = _NUMBER + b"\x83"
-_SUFFIX = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
-_LARGE_TERM_TAG = b"\xfe"  # Precedes a continued fraction's term of 254 or more. Smaller terms take one byte.
+
+# Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
+_SUFFIX = b"\xff"
+
+# Precedes a continued fraction's term of 254 or more. Smaller terms take one byte.
+_LARGE_TERM_TAG = b"\xfe"
 
 _STR_TAG = _STR.decode()
-_STR_SEPARATOR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and between two tuples of strings.
+
+# The bytes between two strings of a tuple, and between two tuples of strings.
+_STR_SEPARATOR = f"\x00{_STR_TAG}"
+
 _TUPLE_SEPARATOR = f"\x00\x00{_TUPLE.decode()}{_STR_TAG}"
 _UINT64 = struct.Struct(">Q")
 _SIGN_BIT = 1 << 63
@@ -76,7 +83,9 @@ _UTC_EPOCH = datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _COMPLEMENT = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
-_VECTORIZED_KEYS_MIN = 32  # Fewer keys are encoded individually to avoid the fixed cost of array operations.
+
+# Fewer keys are encoded individually to avoid the fixed cost of array operations.
+_VECTORIZED_KEYS_MIN = 32
 
 
 class UnsupportedKey(TaskError):
@@ -432,7 +441,8 @@ def are_decodable(keys: Sequence[Any], encoded: pa.Array) -> bool:
     if types != {tuple}:
         return types <= DECODABLE
     are_strings = all(keys) and {str}.issuperset(map(type, chain.from_iterable(keys)))
-    return are_strings and 0xFF not in np.frombuffer(encoded.buffers()[2], np.uint8)  # No zero byte was escaped.
+    # No zero byte was escaped.
+    return are_strings and 0xFF not in np.frombuffer(encoded.buffers()[2], np.uint8)
 
 
 def decode_key(data: bytes) -> Any:
@@ -492,7 +502,9 @@ def _encode_strs(keys: Sequence[str], nested: bool) -> pa.Array | None:
     joined = encode_joined(keys)
     if joined is None or (nested and 0 in joined):
         return None
-    if nested:  # Each string ends with a zero byte.
+
+    # Each string ends with a zero byte.
+    if nested:
         joined = joined.replace(_STR, b"\x00" + _STR)[1:] + b"\x00"
     return split_joined_keys(joined, len(keys))
 
@@ -562,7 +574,8 @@ def decode_keys(column: pa.Array) -> list[Any]:
 
     if tag == _STR:
         strings = str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)
-        if len(strings) == count:  # Otherwise a key contains the tag.
+        # Otherwise a key contains the tag.
+        if len(strings) == count:
             return strings
     if tag == _TUPLE:
         bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_TUPLE_SEPARATOR)

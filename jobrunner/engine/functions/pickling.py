@@ -41,7 +41,10 @@ from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.reducers import BadValue
 
 _COMMON_OBJECTS = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
-_MEMO_CLASSES_MAX = 16  # Kept small, because the memo is copied for each row.
+
+# Kept small, because the memo is copied for each row.
+_MEMO_CLASSES_MAX = 16
+
 _PICKLING_ERRORS = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
 # If a value contains the separator, splitting yields too many rows, which `dump_immutable` detects.
 _SEPARATOR = b"\xf7row\x91end\xc0"
@@ -52,7 +55,9 @@ _KEEP_FOLD = methodcaller("__reduce_ex__", 4)  # For protocol 3, datetimes and t
 
 Reduction = str | tuple[object, ...]  # The result of `__reduce__`.
 
-_shared_objects: list[Any] = list(_COMMON_OBJECTS)  # Pickles refer to these objects by index.
+# Pickles refer to these objects by index.
+_shared_objects: list[Any] = list(_COMMON_OBJECTS)
+
 _registered_classes: list[type] = []
 _order: tuple[Sequence[int], int] = (), 0  # The latest arguments of `order_classes`.
 _is_by_value = False
@@ -441,7 +446,8 @@ class _TreePickler(pickle.Pickler):
         if id(value) not in self.seen:
             self.seen[id(value)] = value
         elif hasattr(cls, "__dataclass_params__") and cls.__dataclass_params__.frozen:
-            self.seen.pop(id(getattr(value, "__dict__", None)), None)  # Its __dict__ will be pickled again.
+            # Its __dict__ will be pickled again.
+            self.seen.pop(id(getattr(value, "__dict__", None)), None)
         else:
             raise ValueError("a mutable object is shared")
 

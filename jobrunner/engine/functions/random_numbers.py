@@ -23,12 +23,20 @@ from jobrunner.support.ids import TaskId
 
 _NUMPY = "numpy.random"
 _TORCH = "torch"
-_MODULES = ("random", _NUMPY, _TORCH)  # Those with a global generator, in the order of a job's seeds.
-_WORD_AFTER_SEEDING = 0x80000000  # The first state word of numpy's Mersenne Twister, until the first draw.
+
+# Those with a global generator, in the order of a job's seeds.
+_MODULES = ("random", _NUMPY, _TORCH)
+
+# The first state word of numpy's Mersenne Twister, until the first draw.
+_WORD_AFTER_SEEDING = 0x80000000
+
 _task: TaskId | None = None  # The most recently seeded task.
 _seeds: dict[str, int] = {}  # That task's seeds, by module.
 _used_in_children: set[str] = set()  # The global RNGs from which that task's child processes have drawn.
-_reference_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
+
+# Gets the task's seed, to detect whether the task has drawn a number.
+_reference_generator = random.Random(0)
+
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
@@ -174,7 +182,8 @@ def adopt_generators(values: Iterable[object]) -> None:
         if id(generator) not in _generators:
             state = hashlib.sha256(repr(_state(generator)).encode()).digest()
             _generators[id(generator)] = generator, state
-            if _task is not None:  # A task is importing a module.
+            if _task is not None:
+                # A task is importing a module.
                 _reseed(generator, state)
 
 
@@ -269,7 +278,8 @@ def _copy_state(source: Any, target: Any) -> None:
         target.setstate(source.getstate())
     elif _is_torch_generator(source):
         target.set_state(source.get_state())
-    elif hasattr(source, "set_state"):  # RandomState also caches a Gaussian value.
+    elif hasattr(source, "set_state"):
+        # RandomState also caches a Gaussian value.
         target.set_state(source.get_state(legacy=False))
     else:
         # Since numpy 2, includes the seed sequence used by `spawn`.

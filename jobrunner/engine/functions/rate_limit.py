@@ -18,14 +18,23 @@ import msgspec
 
 RESERVATION_S = 0.05  # The maximum length of a reservation of several calls.
 MARGIN = 0.05  # The fraction that is added to the interval between permits.
-PERMIT_VALID_S = 0.03  # How late a permit may be used. Below one call per second, this is divided by the rate.
-MISSES_MAX = 3  # After this many reservations in a row have expired unused, one late call is allowed.
+
+# How late a permit may be used. Below one call per second, this is divided by the rate.
+PERMIT_VALID_S = 0.03
+
+# After this many reservations in a row have expired unused, one late call is allowed.
+MISSES_MAX = 3
+
 # Reservations start at most this far ahead, so a new leader knows when those of the old leader have ended.
 HORIZON_S = 1.0
 RATE_MIN, RATE_MAX = 1e-5, 1e9  # Calls per second.
 CONCURRENCY_MAX = 10_000
-RETRY_DELAY_S = 1.0  # The default pause before the first retry. Three retries then cover an outage of five seconds.
-RETRY_DELAY_MAX_S = 60.0  # Each further pause is twice as long, up to this.
+
+# The default pause before the first retry. Three retries then cover an outage of five seconds.
+RETRY_DELAY_S = 1.0
+
+# Each further pause is twice as long, up to this.
+RETRY_DELAY_MAX_S = 60.0
 
 
 class CallLimits(msgspec.Struct, frozen=True):

@@ -42,14 +42,23 @@ else:
 
 _NAN = float("nan")
 _TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
-_NAT_TYPES = ("datetime64", "NaTType")  # numpy's and pandas' "not a time" compares like a NaN.
+
+# numpy's and pandas' "not a time" compares like a NaN.
+_NAT_TYPES = ("datetime64", "NaTType")
+
 _PLAIN_NUMBERS = frozenset({int, float})
 _INT64_MAX = (1 << 63) - 1
 # The type in which arrays are added and its size in bytes, by numpy's `dtype.kind`.
 _WIDE_TYPES = {"b": ("int64", 8), "i": ("int64", 8), "u": ("int64", 8), "f": ("float64", 8), "c": ("complex128", 16)}
-_DEPTH_MAX = 16  # `contains_nan` searches no deeper than this, because values may be cyclic.
-_MEAN_DIGITS_MIN = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
-_EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
+
+# `contains_nan` searches no deeper than this, because values may be cyclic.
+_DEPTH_MAX = 16
+
+# Minimum precision for a mean of Decimals, as in Python's default context.
+_MEAN_DIGITS_MIN = 28
+
+# Python's default rounds sums to 28 digits.
+_EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])
 
 
 class BadValue(TaskError):
@@ -186,7 +195,9 @@ def _as_addend(value: Any) -> Any:
     total = 0 + value
     if type(total) is Decimal:
         return _EXACT.plus(value)
-    if isinstance(total, Integral) and hasattr(total, "__index__"):  # numpy's timedelta64 is Integral, too.
+
+    # numpy's timedelta64 is Integral, too.
+    if isinstance(total, Integral) and hasattr(total, "__index__"):
         return int(total)
     return total
 
@@ -209,7 +220,8 @@ def _widened(value: Any) -> Any:
     if not kind:
         _refuse_inexact_container(value)
     if kind == "O":
-        import numpy as np  # Already loaded, since the value has one of its types.
+        # Already loaded, since the value has one of its types.
+        import numpy as np
 
         return np.frompyfunc(_widened, 1, 1)(value)
     if kind not in _WIDE_TYPES:
@@ -653,7 +665,8 @@ class Quantile(msgspec.Struct, frozen=True):
             raise SpecError(f"Quantile() needs q= to be a number from 0 to 1, such as 0.5, not {self.q!r:.200}")
 
 
-Reducer = FieldReducer | TopK | Collect | Quantile  # The reducers of a dataset. Each has a `field`.
+# The reducers of a dataset. Each has a `field`.
+Reducer = FieldReducer | TopK | Collect | Quantile
 
 
 def first_rejected_value(values: list[object], fold: Callable[[list[object]], object]) -> object:

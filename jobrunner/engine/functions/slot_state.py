@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from jobrunner.engine.functions.event_loop import LoopThread
 
 Reserve = Callable[[CallLimits, int], Reservation]  # Requests permits for this many rate-limited calls.
-CallHook = Callable[[Callable[[], object]], object]  # Calls a method of the user's class, and awaits it if necessary.
+
+# Calls a method of the user's class, and awaits it if necessary.
+CallHook = Callable[[Callable[[], object]], object]
 
 _END = object()
 _REFERENCE_DEPTH_MAX = 4
@@ -127,7 +129,8 @@ class JobSlotState:
     def loop(self) -> "LoopThread":
         """The event loop. It is the same for all tasks, because connections belong to the loop that opened them."""
         if self._loop is None:
-            from jobrunner.engine.functions.event_loop import LoopThread  # Lazy: asyncio is slow to import.
+            # Lazy: asyncio is slow to import.
+            from jobrunner.engine.functions.event_loop import LoopThread
 
             self._loop = LoopThread()
         return self._loop
@@ -229,7 +232,8 @@ def _attributes(instance: object) -> dict[str, object]:
     for cls in type(instance).__mro__:
         for name, member in vars(cls).items():
             if type(member) is MemberDescriptorType:
-                with suppress(AttributeError):  # It has no value.
+                # It has no value.
+                with suppress(AttributeError):
                     attributes[name] = member.__get__(instance)
     return attributes
 

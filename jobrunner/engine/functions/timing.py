@@ -27,7 +27,9 @@ Result = TypeVar("Result")
 
 _SAMPLE_SIZE = 4
 _INITIAL_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
-_NS_PER_MEASUREMENT = 2_000_000  # The budget grows by one measurement in this time.
+
+# The budget grows by one measurement in this time.
+_NS_PER_MEASUREMENT = 2_000_000
 
 
 class _Total(msgspec.Struct):
@@ -82,7 +84,8 @@ def timed_as_input(parts: Iterable[Item]) -> Iterator[Item]:
     while True:
         began = function_times.clock() - function_times.input_ns
         next_item = list(islice(source, 1))
-        function_times.input_ns = function_times.clock() - began  # `+=` would count nested iterators twice.
+        # `+=` would count nested iterators twice.
+        function_times.input_ns = function_times.clock() - began
         if not next_item:
             return
         yield next_item.pop()

@@ -12,14 +12,20 @@ from collections.abc import Iterable
 
 import msgspec
 
-CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
+# Longer keys are truncated, since a prefix is an equally valid cut point.
+CUT_BYTES_MAX = 1_024
+
 # With this sample size, the largest of thousands of parts is about 1.5 times the mean.
 SAMPLE_KEYS_PER_PARTITION = 64
-SORTED_KEYS_PER_PARTITION = 4  # Once a sample is sorted, this many evenly spaced keys per partition are enough.
+
+# Once a sample is sorted, this many evenly spaced keys per partition are enough.
+SORTED_KEYS_PER_PARTITION = 4
 
 _TASK_KEYS_MIN = 16
 _TASK_KEYS_MAX = 65_536
-_OFFSET_MULTIPLIER = 0x9E3779B1  # Odd, so that the multiples of consecutive numbers differ modulo any power of two.
+
+# Odd, so that the multiples of consecutive numbers differ modulo any power of two.
+_OFFSET_MULTIPLIER = 0x9E3779B1
 
 
 class TotalOrder(msgspec.Struct, frozen=True):

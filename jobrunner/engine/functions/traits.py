@@ -19,18 +19,25 @@ if TYPE_CHECKING:
 _TRAITS = "__jobrunner__"
 
 Takes = Literal[
-    "records",  # Python values. In a reduce stage, each is (key, values).
+    # Python values. In a reduce stage, each is (key, values).
+    "records",
     "lists",  # Records in the lists that the reader produces.
-    "batches",  # Arrow record batches. Pairs are in the columns `key` and `value`.
-    "stored",  # A list of iterables of record batches, exactly as the parent stages stored them.
+    # Arrow record batches. Pairs are in the columns `key` and `value`.
+    "batches",
+    # A list of iterables of record batches, exactly as the parent stages stored them.
+    "stored",
 ]
 Gives = Literal[
     "records",  # Python values: pairs, or rows for an output.
-    "row_lists",  # Lists of rows for an output: dicts of plain values, which nothing will modify.
-    "tables",  # Arrow tables, which hold pairs if their columns are `key` and `value`, and otherwise rows.
+    # Lists of rows for an output: dicts of plain values, which nothing will modify.
+    "row_lists",
+    # Arrow tables, which hold pairs if their columns are `key` and `value`, and otherwise rows.
+    "tables",
     "batches",  # Record batches of rows for an output, whatever their columns.
-    "partitioned",  # Tuples (partition, record batch) for later stages. The batches must not change afterwards.
-    "shuffle_rows",  # Pairs that are already encoded. See shuffle/kernels/columns.py.
+    # Tuples (partition, record batch) for later stages. The batches must not change afterwards.
+    "partitioned",
+    # Pairs that are already encoded. See shuffle/kernels/columns.py.
+    "shuffle_rows",
 ]
 Function = TypeVar("Function")
 

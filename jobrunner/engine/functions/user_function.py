@@ -41,7 +41,9 @@ Item = TypeVar("Item")
 # Divides records into groups. Each comes with its length if all of its calls have already succeeded, and otherwise 0.
 Prefetch = Callable[[Iterator[object]], Iterator[tuple[int, Iterator[object]]]]
 
-_PLAIN_ITERABLES = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
+# These need no validation.
+_PLAIN_ITERABLES = frozenset({list, set, frozenset, zip, chain, type({}.items())})
+
 _STRING_TYPES = (str, bytes, bytearray, memoryview)
 _ITERATORS_WITH_CALLBACKS = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _ONE_ROW_HINT = "for one row write `yield row`, or return [row]"
@@ -259,7 +261,8 @@ def until_exhausted(items: Iterable[object]) -> Iterator[object]:
                 frame = end.__traceback__.tb_next
             while frame is not None and frame.tb_next is not None:
                 frame = frame.tb_next
-            if frame is None or frame.tb_frame.f_code.co_name == "__next__":  # The iterator itself is exhausted.
+            if frame is None or frame.tb_frame.f_code.co_name == "__next__":
+                # The iterator itself is exhausted.
                 return
             raise  # Becomes a RuntimeError, as in any generator.
         yield item

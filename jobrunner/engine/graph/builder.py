@@ -79,7 +79,8 @@ class GraphBuilder:
         format: InputFormat | str = "text",
         incremental: IncrementalOptions | None = None,
         on_error: BadRecordPolicy | None = None,
-        is_for_checks: bool = False,  # Only data quality checks read this source.
+        # Only data quality checks read this source.
+        is_for_checks: bool = False,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
@@ -109,12 +110,15 @@ class GraphBuilder:
         partition: Callable[..., int] | TotalOrder | None = None,
         sort_values: bool = False,
         tasks: int = 0,
-        samples_input: bool = False,  # The submitter samples the input to choose the key ranges of TotalOrder().
-        keeps_order: bool = False,  # The parents have partitioned by range, so rows must stay in their task.
+        # The submitter samples the input to choose the key ranges of TotalOrder().
+        samples_input: bool = False,
+        # The parents have partitioned by range, so rows must stay in their task.
+        keeps_order: bool = False,
         input_bytes: int = 0,
         reads_headers: bool = False,
         may_coalesce: bool = False,
-        sides: tuple[tuple[int, ...], ...] = (),  # The join sides that may be split, as positions in `parents`.
+        # The join sides that may be split, as positions in `parents`.
+        sides: tuple[tuple[int, ...], ...] = (),
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:

@@ -13,7 +13,8 @@ from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.protocol.client import EDGES_MAX, EdgeKind, StageSpec, may_have_fewer_tasks, one_to_one_group
 from jobrunner.protocol.values import BalancingRule
 
-_MEMORY_FACTOR = 8  # Rows may take this many times more space in memory than in a block file.
+# Rows may take this many times more space in memory than in a block file.
+_MEMORY_FACTOR = 8
 
 
 def balancing_rules(
@@ -21,7 +22,8 @@ def balancing_rules(
 ) -> dict[str, BalancingRule]:
     """Return the balancing rule of each stage that has one. If `coalesce_bytes` is 0, no stage coalesces."""
     stages = {stage.name: stage for stage in graph.stages}
-    bytes_max = max(coalesce_bytes, buffer_bytes // _MEMORY_FACTOR)  # A coalesced task should not spill.
+    # A coalesced task should not spill.
+    bytes_max = max(coalesce_bytes, buffer_bytes // _MEMORY_FACTOR)
     rules = dict[str, BalancingRule]()
     for spec in specs:
         # A side stage only writes its parent's rows, and is not in the graph.

@@ -50,16 +50,34 @@ from jobrunner.support.spelling import option
 if TYPE_CHECKING:
     from jobrunner.data.storage.blobs import BlobSpools
 
-_IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
-_PEAK_MEMORY_FACTOR = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
+# With this much memory per input byte, map output stays in the page cache.
+_IN_MEMORY_FACTOR = 4
+
+# Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
+_PEAK_MEMORY_FACTOR = 8
+
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
-_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any further memory may be used to avoid spills.
-_SPARE_BYTES_MAX = 2 << 30  # One Arrow column may take a third of the spare memory, and must fit 32-bit offsets.
+
+# An attempt's usual memory use. Half of any further memory may be used to avoid spills.
+_WORKING_BYTES = 256 << 20
+
+# One Arrow column may take a third of the spare memory, and must fit 32-bit offsets.
+_SPARE_BYTES_MAX = 2 << 30
+
 _BUFFER_BYTES_MIN = 65_536
-_SPECULATIVE_MIN = 10  # Even a job with few tasks may have this many speculative attempts.
-_WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
-_LOGGED_PLAN_DIVISOR = 16  # A plan in the masters' log may take 1/16 of limits.job_bytes_max.
-_NAME_CHARS_MAX = 26  # A side stage uses its parent's position in place of a name that is longer than this.
+
+# Even a job with few tasks may have this many speculative attempts.
+_SPECULATIVE_MIN = 10
+
+# Beyond this many tasks for each slot, small blocks cost more than spilling.
+_WAVES_MAX = 64
+
+# A plan in the masters' log may take 1/16 of limits.job_bytes_max.
+_LOGGED_PLAN_DIVISOR = 16
+
+# A side stage uses its parent's position in place of a name that is longer than this.
+_NAME_CHARS_MAX = 26
+
 _LABEL_CHARS_MAX = 500
 _EXTENSIONS = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
 _HADOOP_CODECS = ("bz2", "deflate", "snappy")

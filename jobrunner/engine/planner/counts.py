@@ -16,14 +16,25 @@ from collections.abc import Callable
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection
 
-SPLITS_PER_SLOT = 4  # Splits grow only while each slot gets this many, so that the last task is short.
-STAGE_TASKS = 4_096  # Beyond this many tasks in a stage, larger tasks are preferred to more of them.
+# Splits grow only while each slot gets this many, so that the last task is short.
+SPLITS_PER_SLOT = 4
+
+# Beyond this many tasks in a stage, larger tasks are preferred to more of them.
+STAGE_TASKS = 4_096
 
 _SPLIT_BYTES = InputSection().split_bytes
-_LARGE_SPLIT_BYTES = 512 << 20  # A larger split would make a task too expensive to lose.
-_SMALL_SPLIT_BYTES = 4 << 20  # Python takes about a second to shuffle such a split, far longer than to start a task.
+
+# A larger split would make a task too expensive to lose.
+_LARGE_SPLIT_BYTES = 512 << 20
+
+# Python takes about a second to shuffle such a split, far longer than to start a task.
+_SMALL_SPLIT_BYTES = 4 << 20
+
 _SMALL_INPUT_SPLITS = 4
-TASKS_MAX_DIVISOR = 4  # Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
+
+# Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
+TASKS_MAX_DIVISOR = 4
+
 _REDUCER_BYTES_MIN = 1 << 30
 _SPLITS_PER_REDUCER = 8
 

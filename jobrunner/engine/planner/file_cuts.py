@@ -36,15 +36,23 @@ from jobrunner.engine.planner.workloads import Workload
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import InputFile, RecordShares, SplitStarts, TextRanges
 
-_WHOLE_FILE_DIVISOR = 4  # A file with at most 1/4 of a task's bytes is not worth cutting.
-_TINY_FILE_BYTES = 1 << 20  # Reading a file of this size takes less time than starting a task.
-_RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
+# A file with at most 1/4 of a task's bytes is not worth cutting.
+_WHOLE_FILE_DIVISOR = 4
+
+# Reading a file of this size takes less time than starting a task.
+_TINY_FILE_BYTES = 1 << 20
+
+# With n ranges, a file is decompressed about n / 2 times.
+_RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}
+
 _QUOTED_RANGES_MAX = 64
 # A file is not examined if it would fit in a split after expanding by this ratio. The higher ratio applies if the
 # file's suffix names a codec, since repetitive text such as a log compresses very well.
 _RATIO_MAX = 16
 _COMPRESSED_RATIO_MAX = 4_096
-_ZSTD_RATIO_MAX = 256  # Examining a zstd file imports Arrow, which would delay a tiny job.
+
+# Examining a zstd file imports Arrow, which would delay a tiny job.
+_ZSTD_RATIO_MAX = 256
 
 
 class FileProbe(Protocol):

@@ -12,7 +12,10 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.support.spec.plan_values import DataHost, Extent, FileRange, file_bytes
 
 Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
-_TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worker beats data locality.
+
+# Below this size, running the whole job on any one worker beats data locality.
+_TINY_BYTES = 1 << 20
+
 _END = attrgetter("end")
 
 

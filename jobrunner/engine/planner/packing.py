@@ -20,8 +20,11 @@ from jobrunner.support.spec.plan_values import FileRange, InputFile, RecordShare
 
 Split = list[FileRange]
 
-_LAST_RANGE_PERCENT_MAX = 110  # A file's last range may exceed the split size by 10%, which avoids a tiny remainder.
-_TOLERANCE_DIVISOR = 8  # A balanced split may miss its target size by 1/8 to keep a file whole.
+# A file's last range may exceed the split size by 10%, which avoids a tiny remainder.
+_LAST_RANGE_PERCENT_MAX = 110
+
+# A balanced split may miss its target size by 1/8 to keep a file whole.
+_TOLERANCE_DIVISOR = 8
 
 
 class FileToSplit(msgspec.Struct, gc=False):

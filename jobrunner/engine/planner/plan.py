@@ -42,7 +42,8 @@ from jobrunner.support.spec.plan_values import (
     is_external,
 )
 
-_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size, without a file list that is stored separately.
+# Limit on the decompressed size, without a file list that is stored separately.
+_PLAN_BYTES_MAX = 1 << 28
 
 
 class Splits(PlanValue, array_like=True, frozen=True):
@@ -344,7 +345,8 @@ class JobPlan(CommitPlan, frozen=True):
     def part_number(self, attempt: AttemptId, output: str) -> int:
         """Return the number in the names of the parts that an attempt writes to an output."""
         stage = self.stage(attempt.stage)
-        if stage.is_side or output in (BAD_RECORDS, *self.named_outputs):  # All final stages write these outputs.
+        # All final stages write these outputs.
+        if stage.is_side or output in (BAD_RECORDS, *self.named_outputs):
             return self.output_partition(attempt)
         return stage.first_part + attempt.partition
 

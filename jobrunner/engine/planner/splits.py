@@ -50,7 +50,8 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     splits = list[list[Split]]()
     required_tasks = 0
     has_whole_files = False
-    for workload, inputs in zip(request.workloads, by_source, strict=True):  # A workload describes one input.
+    # A workload describes one input.
+    for workload, inputs in zip(request.workloads, by_source, strict=True):
         format = workload.format
         if not isinstance(format, FileInputFormat):
             # Each entry is already a split, so its range is a dummy.

@@ -21,14 +21,29 @@ from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection, LimitsSection
 from jobrunner.support.spec.plan_values import InputFile, PlannedInput, files_among
 
-TASK_BYTES_MIN = 4 << 20  # A task is added for an idle slot only if it gets this many bytes,
+# A task is added for an idle slot only if it gets this many bytes,
+TASK_BYTES_MIN = 4 << 20
+
 _PYTHON_ROWS_MIN = 1 << 15  # or this many rows for a Python function.
-_SPLIT_FACTOR_MAX = 4  # If the work per byte is small, splits may be up to this many times the default size.
-_SMALL_SPLITS_PER_SLOT = 10  # An interrupted run loses one task per slot, which is then a tenth of the work.
-_SMALL_SPLITS_MAX = 1_000  # Each split may write a file, so a large cluster gets fewer splits per slot.
-_SMALL_SPLIT_BYTES_MIN = 32  # Smaller splits would often have no record.
-_ROW_BYTES = 8  # The stored size that is assumed for a row of Parquet whose footer has not been read.
-_ASSUMED_RATIO = 4  # The compression ratio that is assumed for text that has not been examined.
+
+# If the work per byte is small, splits may be up to this many times the default size.
+_SPLIT_FACTOR_MAX = 4
+
+# An interrupted run loses one task per slot, which is then a tenth of the work.
+_SMALL_SPLITS_PER_SLOT = 10
+
+# Each split may write a file, so a large cluster gets fewer splits per slot.
+_SMALL_SPLITS_MAX = 1_000
+
+# Smaller splits would often have no record.
+_SMALL_SPLIT_BYTES_MIN = 32
+
+# The stored size that is assumed for a row of Parquet whose footer has not been read.
+_ROW_BYTES = 8
+
+# The compression ratio that is assumed for text that has not been examined.
+_ASSUMED_RATIO = 4
+
 _FILES_UNLIMITED = 1 << 30
 
 

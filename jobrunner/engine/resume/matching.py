@@ -58,7 +58,10 @@ from jobrunner.support.spec.plan_values import (
 
 UNFINISHED = "they did not finish"
 _NAMES_SHOWN_MAX = 3
-_OPENED_FILES_MAX = 1_000  # The limit on files opened by a stage's ancestors, because the plan lists them.
+
+# The limit on files opened by a stage's ancestors, because the plan lists them.
+_OPENED_FILES_MAX = 1_000
+
 _BY_START = attrgetter("start")
 
 
@@ -339,7 +342,8 @@ class _Matcher:
 
         Those records cover the stage's whole input, so they list every value that the stage reads.
         """
-        finished: dict[tuple[str, int], set[int]] = {}  # The partitions, by run and its number of tasks.
+        # The partitions, by run and its number of tasks.
+        finished: dict[tuple[str, int], set[int]] = {}
         for task in chain.from_iterable(self._finished_tasks.get(name, {}).values()):
             record = task.record
             finished.setdefault((record.run, record.stage_tasks), set()).add(record.report.attempt.partition)

@@ -154,7 +154,8 @@ def encode_records(*records: JournalRecord) -> bytes:
 
 def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | BadRecordsFailure | None:
     """Return the record of one line, or None if it is damaged or from an incompatible version."""
-    data = line[9:]  # After the checksum's 8 hexadecimal digits and a space.
+    # After the checksum's 8 hexadecimal digits and a space.
+    data = line[9:]
     if line[:9] != b"%08x " % crc32(data):
         return None
     try:

@@ -18,7 +18,8 @@ from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.system.files import remove_tree, user_cache
 from jobrunner.support.system.ownership import other_writers
 
-FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
+# The name of the store in a worker's directory, and in the user's cache.
+FINISHED = "finished"
 
 # A disk is nearly full if its free space is below a reserve: a tenth of its size, clamped to these bounds.
 _RESERVE_DIVISOR = 10
@@ -99,7 +100,8 @@ def expire(root: str, limits: ResumeSection) -> None:
 
 def _usage(path: str) -> _Usage:
     usage = _Usage(path, time.time())
-    with contextlib.suppress(FileNotFoundError), os.scandir(path) as entries:  # Another process may be deleting it.
+    # Another process may be deleting it.
+    with contextlib.suppress(FileNotFoundError), os.scandir(path) as entries:
         usage.written_at = os.stat(path).st_mtime
         for entry in entries:
             status = entry.stat()

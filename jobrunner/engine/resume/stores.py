@@ -37,12 +37,17 @@ CHUNK_BYTES = 4 << 20
 LINEAGE = re.compile(r"[0-9a-f]{24}\.[0-9a-f]{20}")
 FILE = re.compile(r"[0-9a-f]{20}(\.[0-9a-z]+){2}")
 
-_CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an underscore.
+# Input listings skip names that start with an underscore.
+_CHECKPOINT_ROOT = "_finished"
 
 _WORKER_TIMEOUT_S = 10.0
 _SIGNATURE_BYTES = 65  # A line break and 64 hexadecimal digits.
-_PAGE_BYTES = 1 << 16  # Each page of this size has its own signature. A reader of a range transfers whole pages.
-_UNSIGNED_JOURNAL = b"unsigned"  # Read in place of a journal with a wrong signature. It counts as one damaged record.
+
+# Each page of this size has its own signature. A reader of a range transfers whole pages.
+_PAGE_BYTES = 1 << 16
+
+# Read in place of a journal with a wrong signature. It counts as one damaged record.
+_UNSIGNED_JOURNAL = b"unsigned"
 
 
 def new_id() -> str:
@@ -172,7 +177,8 @@ class DirectoryStore(WorkStore):
     def check_origin(self, lineage: str) -> None:
         directory = os.path.join(self.url, lineage)
         paths = [self.url, directory]
-        if os.path.isdir(directory) and os.stat(directory).st_mode & 0o011:  # Otherwise others cannot reach the files.
+        # Otherwise others cannot reach the files.
+        if os.path.isdir(directory) and os.stat(directory).st_mode & 0o011:
             paths += [os.path.join(directory, name) for name in self.names(lineage)]
         for path in paths:
             if reason := other_writers(path):
@@ -223,7 +229,8 @@ class RemoteStore(WorkStore):
 
     def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
         with self._locate(name) as (filesystem, path):
-            if name.endswith(JOURNAL):  # Small, so one request is enough.
+            # Small, so one request is enough.
+            if name.endswith(JOURNAL):
                 yield bytes(filesystem.cat_file(path))[start:][:length]
                 return
             if length is not None:

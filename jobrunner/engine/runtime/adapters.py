@@ -176,7 +176,8 @@ def _call_per_record_guarded(function: UserFunction, reader: InputReader, guard:
 
 def _call_concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
     """Yield the results of async calls in input order, with the cursor at the corresponding input record."""
-    from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+    # Lazy: asyncio is slow to import.
+    from jobrunner.engine.runtime.async_calls import AsyncCalls
 
     arguments: Iterable[object]
     if function.traits.takes == "records":

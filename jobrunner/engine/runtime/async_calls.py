@@ -32,8 +32,12 @@ from jobrunner.engine.runtime.record_errors import ErrorGuard, RecordCall
 from jobrunner.engine.runtime.user_code import RecordCursor, blame_record
 
 CONCURRENCY = 16  # The default number of calls in flight.
-WINDOW_FACTOR = 16  # A slow call blocks new calls only when the window holds this many times `concurrency` calls.
-ITEMS_MAX = 256  # An async generator is paused while this many of its items are waiting.
+
+# A slow call blocks new calls only when the window holds this many times `concurrency` calls.
+WINDOW_FACTOR = 16
+
+# An async generator is paused while this many of its items are waiting.
+ITEMS_MAX = 256
 
 Item = TypeVar("Item")
 
@@ -180,7 +184,8 @@ class AsyncCalls:
 
         if self._guard is not None:
             yield from self._guard.settle(call)
-        elif self._is_stage_function:  # The function itself moves the cursor.
+        elif self._is_stage_function:
+            # The function itself moves the cursor.
             yield self._take_items(call, is_done=is_done)
         else:
             yield from call.deliver(self._cursor, partial(self._take_items, call, is_done=is_done))
@@ -215,7 +220,8 @@ class AsyncCalls:
                 await self._call_once(call, argument)
             else:
                 await self._call_with_retries(call, argument, self._guard)
-        except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
+        except BaseException as error:
+            # Includes SystemExit, and a CancelledError that user code lets escape.
             if self._reports_argument:
                 blame_record(error, call.record)
             call.error = error
@@ -312,7 +318,8 @@ class AsyncCalls:
             for item in self._convert_result(self._function(argument)):
                 items.append(item)
                 self._task.progress()
-        except StopIteration as error:  # asyncio cannot set StopIteration on a future.
+        except StopIteration as error:
+            # asyncio cannot set StopIteration on a future.
             raise RuntimeError("the function raised StopIteration") from error
         return items
 

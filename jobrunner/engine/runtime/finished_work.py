@@ -49,8 +49,13 @@ from jobrunner.support.system.files import make_directories, open_with_named_err
 AttemptResult = MapResult | OutputResult
 
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
-_PARAMS_READ_MAX = 100  # A task that asks for more parameters depends on all of them.
-_TASKS_WITH_FILE_NAMES_MAX = 100  # The masters store each distinct rerun reason, so larger stages omit file names.
+
+# A task that asks for more parameters depends on all of them.
+_PARAMS_READ_MAX = 100
+
+# The masters store each distinct rerun reason, so larger stages omit file names.
+_TASKS_WITH_FILE_NAMES_MAX = 100
+
 _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
 
@@ -338,7 +343,8 @@ class _RecordedAttempt(OutputObserver):
         ):
             make_directories(os.path.dirname(self._run.scratch), levels=1)
             path = f"{self._run.scratch}.{len(self._files)}"
-            bytes_max = None  # A checkpoint needs every file.
+            # A checkpoint needs every file.
+            bytes_max = None
             if self._checkpoint is None:
                 bytes_max = self._resume.bytes_max
             copy = self._files[writer.name] = _LocalCopy(path, bytes_max)

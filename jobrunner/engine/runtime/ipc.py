@@ -30,8 +30,12 @@ from jobrunner.support.ids import AttemptId, StageName, Token
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
 FDS_MAX = 4
-ATTEMPT_BYTES_MAX = 65_536  # Each ExecuteAttempt message is sent as one packet.
-OUTPUTS_BYTES_MAX = 4_096  # Larger EncodedOutputs are passed in a file, to keep the packet small.
+
+# Each ExecuteAttempt message is sent as one packet.
+ATTEMPT_BYTES_MAX = 65_536
+
+# Larger EncodedOutputs are passed in a file, to keep the packet small.
+OUTPUTS_BYTES_MAX = 4_096
 
 
 class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):

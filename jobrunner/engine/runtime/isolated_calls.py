@@ -61,14 +61,22 @@ from jobrunner.support.spec import params
 from jobrunner.support.system.forker import Forker
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 
-_CRASHES_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
+# A first crash may be the delayed effect of an earlier record, so the call is repeated once.
+_CRASHES_MAX = 2
+
 _HOOKS = ("setup", "close", "set_up_again")
 _PREFETCH_RECORDS_MAX = 1_024
 _PREFETCH_BYTES = 1 << 20
-_REQUEST_S = 0.1  # After this long, a child starts no further call of a request.
+
+# After this long, a child starts no further call of a request.
+_REQUEST_S = 0.1
+
 _EXIT_POLL_S = 0.002
 _LAZY_RESULTS = (Iterator, ItemsView, KeysView, ValuesView)
-_PLAIN_TYPES = frozenset({dict, list, tuple, str, int, float, bool})  # They skip the slow tests for other types.
+
+# They skip the slow tests for other types.
+_PLAIN_TYPES = frozenset({dict, list, tuple, str, int, float, bool})
+
 _NO_ITEMS_OR_COUNTERS = pickle.NONE * 2
 _MUST_PICKLE = "its records and results must be picklable; merge the functions that exchange this value"
 

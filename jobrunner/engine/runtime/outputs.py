@@ -51,8 +51,12 @@ from jobrunner.support.spec.notes import TallyFunction
 from jobrunner.support.spec.plan_values import OutputPlan
 
 _NOTHING = object()
-_CHUNK_ROWS = 256  # Rows of a named output that are collected before they are converted.
-_SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
+
+# Rows of a named output that are collected before they are converted.
+_CHUNK_ROWS = 256
+
+# All rows of a side partition have the same key, so the merge keeps their order.
+_SIDE_KEY = ""
 
 Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # Lists hold copies of the user's rows.
 
@@ -78,7 +82,8 @@ class OutputObserver:
             del _observers[job]
 
 
-_observers: dict[JobId, OutputObserver] = {}  # By job, because a task may itself run a job inline.
+# By job, because a task may itself run a job inline.
+_observers: dict[JobId, OutputObserver] = {}
 
 
 class NamedRows:

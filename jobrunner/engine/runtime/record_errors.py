@@ -43,12 +43,17 @@ from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Fatal, JobrunnerError, TaskError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
-_SUSPENDED_MIN = 3  # This many failures cause a setup. The number doubles with each setup that saves no record.
+# This many failures cause a setup. The number doubles with each setup that saves no record.
+_SUSPENDED_MIN = 3
+
 _SUSPENDED_MAX = 1_000
 _SUSPENDED_BYTES_MAX = 128 << 20
-_JITTER = 0.25  # The fraction by which a pause may be shortened, so that concurrent calls do not retry together.
 
-_jitter = random.SystemRandom()  # The global generator belongs to the user's functions, whose results depend on it.
+# The fraction by which a pause may be shortened, so that concurrent calls do not retry together.
+_JITTER = 0.25
+
+# The global generator belongs to the user's functions, whose results depend on it.
+_jitter = random.SystemRandom()
 
 Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
 Application = Callable[[Callable[..., Any], Iterator[object]], Iterable[Any]]  # The same for a function and records.
@@ -281,7 +286,8 @@ class ErrorGuard:
             record = _only_row(record)
         else:
             mark = self._cursor.mark(is_durable=False)  # The input record that the task is processing.
-            position = None if mark.record is msgspec.UNSET else mark.position()  # A batch has no exact position.
+            # A batch has no exact position.
+            position = None if mark.record is msgspec.UNSET else mark.position()
         self._bad_records.failed(self.policy, position, record, reason)
 
         name = self.policy.name

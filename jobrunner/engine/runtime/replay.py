@@ -107,7 +107,8 @@ class LocalAttempts:
         schemas = dict(schemas or {})
         token = Token(next(self._tokens))
         schema = schemas.pop(spec.output, "")
-        plan = blob_hash(b"")  # Only an agent looks a plan up by its hash.
+        # Only an agent looks a plan up by its hash.
+        plan = blob_hash(b"")
         start = Start(attempt, token, spec.kind, plan, schema=schema, inputs=edges, schemas=schemas, stage_tasks=tasks)
         run = ipc.ExecuteAttempt(
             start,

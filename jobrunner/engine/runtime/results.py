@@ -120,7 +120,8 @@ def _store(
         runner.bad.flush()
 
         side_partitions, has_side_rows = side.partitions()
-        if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
+        # Write no file: readers skip outputs of 0 bytes.
+        if writer.empty and not has_side_rows:
             return NO_ROWS
 
         # A BatchWriter stores its headers itself.

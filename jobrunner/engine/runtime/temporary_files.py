@@ -12,7 +12,9 @@ from jobrunner.support.system.portability import short_path
 
 # Libraries such as multiprocessing create Unix sockets below TMPDIR, and a socket's path has at most 107 bytes.
 _ROOT_BYTES_MAX = 56
-_LISTED_MAX = 200  # A directory with more entries is replaced, so that listing it stays cheap.
+
+# A directory with more entries is replaced, so that listing it stays cheap.
+_LISTED_MAX = 200
 
 
 class TemporaryFiles:

@@ -38,7 +38,8 @@ _PACKAGE_PATH = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _INTERNAL_PATHS = (_PACKAGE_PATH, "<frozen ", contextlib.__file__)  # Code through which jobrunner calls user code.
 _LIBRARY_PATHS = (
     "<frozen ",
-    *("fsspec/", "numpy/", "pyarrow/"),  # Cython frames have relative file names, such as pyarrow/ipc.pxi.
+    # Cython frames have relative file names, such as pyarrow/ipc.pxi.
+    *("fsspec/", "numpy/", "pyarrow/"),
     *(
         os.path.dirname(spec.origin) + os.sep
         for spec in map(importlib.util.find_spec, ("fsspec", "numpy", "pyarrow"))  # Does not import them.
@@ -58,8 +59,13 @@ _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
 _BATCH_ATTRIBUTE = "__jobrunner_batch__"
 _UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)
-_FAST_STEP_S = 0.001  # A faster step (the records between two progress reports) doubles the step size.
-_SLOW_STEP_S = 0.05  # A slower step resets the step size to 1.
+
+# A faster step (the records between two progress reports) doubles the step size.
+_FAST_STEP_S = 0.001
+
+# A slower step resets the step size to 1.
+_SLOW_STEP_S = 0.05
+
 _STEP_MAX = 4_096
 
 
@@ -231,7 +237,8 @@ def _shown_record(record: object) -> str:
             text = record[:RECORD_CHARS_MAX]
         else:
             text = repr(record)
-    except Exception:  # __repr__ may be user code.
+    except Exception:
+        # __repr__ may be user code.
         return ""
     return escape_surrogates(text[:RECORD_CHARS_MAX])
 
@@ -330,7 +337,8 @@ def detecting_unawaited_coroutines() -> Iterator[None]:
         gc.callbacks.remove(on_collection)
         sys.set_coroutine_origin_tracking_depth(previous_depth)
         sys.unraisablehook = previous_hook
-        with contextlib.suppress(ValueError):  # User code has reset the filters.
+        # User code has reset the filters.
+        with contextlib.suppress(ValueError):
             warnings.filters.remove(_UNAWAITED_FILTER)  # type: ignore[attr-defined]
     if dropped:
         raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_HINT}")
@@ -401,7 +409,8 @@ def summary(error: BaseException) -> str:
             text = text.removeprefix(f"{type(error).__module__}.")
         if text == "StopIteration":
             text += ": next() found nothing; next(items, None) would return None"
-    except Exception:  # The error's __str__ may be user code.
+    except Exception:
+        # The error's __str__ may be user code.
         text = type(error).__name__
     return escape_surrogates(text[:_MESSAGE_CHARS_MAX])
 

@@ -19,8 +19,11 @@ import msgspec
 if TYPE_CHECKING:
     from jobrunner.engine.graph.stages import StageFunctions
 
-MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
-_NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
+# Workers import the submitter's script under this name.
+MAIN_ALIAS = "__jobrunner_main__"
+
+# cloudpickle writes this in place of a file name.
+_NO_FILE = "<dynamic-code>"
 
 
 class JobFunctions(msgspec.Struct, frozen=True):

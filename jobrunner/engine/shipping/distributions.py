@@ -78,7 +78,8 @@ def jobrunner_requirements(others: Iterable[str] = (), *, replaced: Collection[s
 
     seen = set(replaced)
     lines = [*DEPENDENCIES, *others]
-    for line in lines:  # The loop appends dependencies to `lines`.
+    # The loop appends dependencies to `lines`.
+    for line in lines:
         requirement = Requirement(line)
         requirement.name = normalized(requirement.name)
         if requirement.marker and not requirement.marker.evaluate({"extra": ""}):

@@ -66,6 +66,7 @@ def _variables(function: FunctionType) -> dict[str, object]:
         namespace = function.__globals__
         values = {name: resolve_global(namespace, name) for name in global_names(code) if name in namespace}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # The variable has no value yet.
+        # The variable has no value yet.
+        with suppress(ValueError):
             values[name] = cell.cell_contents
     return values

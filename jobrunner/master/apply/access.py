@@ -53,7 +53,8 @@ def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
 def _url_of(job: JobRecord, path: int) -> str:
     if path == OUTPUT_PATH:
         return job.submit.output
-    return _inputs(job)[path - 1].url  # Path 0 is the output.
+    # Path 0 is the output.
+    return _inputs(job)[path - 1].url
 
 
 def checked_paths(job: JobRecord, kind: TaskKind) -> int:

@@ -41,8 +41,10 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
         job_lock = external_locks.locks.get(response.job)
         if job_lock is None or job_lock.lock_service != command.lock_service:
             continue
-        if response.state is None:  # The lock was released.
-            if job_lock.is_over:  # Its job has been cleaned up.
+        if response.state is None:
+            # The lock was released.
+            if job_lock.is_over:
+                # Its job has been cleaned up.
                 external_locks.remove(response.job)
             continue
         _set_state(state, response.job, job_lock, response.state, response.detail)

@@ -44,7 +44,10 @@ _WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
 # itself cause a graceful shutdown (earlyoom sends SIGTERM when memory runs out), and in a cluster that constantly
 # loses workers, every loss looks like part of a mass loss.
 EXCUSED_ATTEMPTS_MAX = 100
-_QUEUED_ATTEMPTS_MAX = 512  # Only this many of a lost worker's queued attempts are treated as possibly started.
+
+# Only this many of a lost worker's queued attempts are treated as possibly started.
+_QUEUED_ATTEMPTS_MAX = 512
+
 MASS_LOSS_MS = 10_000
 _INDEPENDENT_LOSSES_MIN = 2
 

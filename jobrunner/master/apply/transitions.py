@@ -64,7 +64,8 @@ def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
             merged = merge_schemas(schema, file.schema)
             if merged is None:
                 return _describe_mismatch(schema, file)
-            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)  # Earlier files may lack a schema.
+            # Earlier files may lack a schema.
+            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)
             job.schemas[output] = merged
     return ""
 
@@ -113,7 +114,8 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
         winners = state.locks.winners[id, stage.spec.name]
         schema = job.schema_of(stage)
         narrow = {task: winner.attempt for task, winner in winners.items() if _is_narrow(job, stage, winner.files)}
-        if not narrow:  # The narrow tables belong to another final stage.
+        if not narrow:
+            # The narrow tables belong to another final stage.
             continue
 
         for partition in narrow:
@@ -140,7 +142,8 @@ COUNTER_BYTES_MAX = 500_000
 
 def counters_error(tally: JobTally) -> str:
     """Return an error message if the counters and notes exceed the size limit, otherwise ""."""
-    size = len(big_integers.encode(tally.without_ledger()))  # The ledger holds the counts of each task.
+    # The ledger holds the counts of each task.
+    size = len(big_integers.encode(tally.without_ledger()))
     if size <= COUNTER_BYTES_MAX:
         return ""
     last = next(reversed(tally.counters), "")
@@ -222,7 +225,8 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
     """Apply one item of a worker's report. Return None if it needs a live session and the reporter has none."""
     job = state.jobs.get(item.attempt.job)
     if job is None:
-        return Verdict.GONE  # The worker deletes the attempt's files.
+        # The worker deletes the attempt's files.
+        return Verdict.GONE
     stage = job.stage(item.attempt.stage)
     if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
@@ -259,7 +263,8 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     if winner is not None:
         if winner.token != item.token:
             _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
-            return Verdict.LOST  # It lost to another attempt.
+            # It lost to another attempt.
+            return Verdict.LOST
 
         # The winner's worker resends its report if the response was lost. Responding with LOST would make it delete the
         # files that are to be published.
@@ -448,14 +453,16 @@ def _end_commit_task(
         is_late = job.cleaned_up
     else:
         is_late = job.ended
-    is_invalid = item.attempt.partition > 0  # A commit stage has one task.
+    # A commit stage has one task.
+    is_invalid = item.attempt.partition > 0
     if event is None or is_late or is_invalid or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
 
     running = _finish(state, job, stage, item)
     _record_run_statistics(state, job, stage, running, item)
-    owner = SessionId(max(0, reporter))  # `stage.owner` is an unsigned array.
+    # `stage.owner` is an unsigned array.
+    owner = SessionId(max(0, reporter))
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
 
     if item.outcome == CommitOutcome.REFUSED and job.error is None:
@@ -520,7 +527,8 @@ def _record_run_statistics(
     """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
     partition = item.attempt.partition
     began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=item.ran_ms) - job.submitted_ms
-    if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.
+    if running is not None and running.token != stage.last_token[partition]:
+        # A later attempt started elsewhere.
         stage.record_start(partition, began_ms, state.sessions.live[running.session].name)
     stage.record_run(partition, began_ms, item.ran_ms, read, written)
 

@@ -13,12 +13,17 @@ from jobrunner.support.extras import install_command
 
 _DEFAULT_PORTS = {"zookeeper": 2181, "etcd": 2379, "consul": 8500}
 _LIBRARIES = {"zookeeper": "kazoo", "etcd": "etcd3gw", "consul": "consul"}
-_OPTIONS = ("auth", "ca", "cert", "key")  # Each is the path of a file on the masters' hosts.
+
+# Each is the path of a file on the masters' hosts.
+_OPTIONS = ("auth", "ca", "cert", "key")
+
 _RECIPES = ("kazoo", "curator")  # The ZooKeeper client libraries whose lock conventions can be followed.
 _URL_FORMS = "zookeeper://HOST:PORT/PATH, etcd://... or consul://..."
 _URL = re.compile(r"(?P<kind>[a-z]+)://(?P<hosts>[^/?#]+)(?P<path>/[^?#]*)?(\?(?P<options>[^#]*))?")
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[\w.-]+)(:(?P<port>\d{1,5}))?")
-_CONTROL_CHAR = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper rejects these in names.
+
+# ZooKeeper rejects these in names.
+_CONTROL_CHAR = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")
 
 
 class ExternalLockAddress(msgspec.Struct, frozen=True):

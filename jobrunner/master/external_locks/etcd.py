@@ -35,7 +35,8 @@ class EtcdSession:
                 credentials = {"name": user, "password": password}
                 response = self._client.post(self._client.get_url("/auth/authenticate"), json=credentials)
                 http.headers["Authorization"] = response["token"]
-            if id:  # Resume an existing session.
+            if id:
+                # Resume an existing session.
                 self._lease = Lease(int(id), self._client)
             else:
                 self._lease = self._client.lease(TTL_S)

@@ -120,7 +120,8 @@ class LockHolder:
             return self._report_failure(error, id, locks)
 
     def _report_failure(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
-        is_final = isinstance(error, ExternalLockError) and error.is_final  # A retry cannot succeed.
+        # A retry cannot succeed.
+        is_final = isinstance(error, ExternalLockError) and error.is_final
         has_session = id and time.monotonic() - self._responded_at < TTL_S
         if not has_session and all(lock.is_over for lock in locks.values()):
             # No job needs its lock any more.
@@ -152,9 +153,11 @@ class LockHolder:
         job_by_lock: dict[str, JobId] = {}
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
-            if lock.is_over:  # Its job has been cleaned up.
+            if lock.is_over:
+                # Its job has been cleaned up.
                 session.release(name, job)
-                responses.append(ExternalLockResponse(job, None))  # The state None means released.
+                # The state None means released.
+                responses.append(ExternalLockResponse(job, None))
             elif name in job_by_lock:
                 # Outputs that differ only in `/` and `:` share a lock, and a session can queue for it only once.
                 detail = f"held by jobrunner job {job_by_lock[name]}"

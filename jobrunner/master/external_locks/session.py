@@ -9,7 +9,9 @@ from typing import Protocol
 from jobrunner.master.external_locks.address import ExternalLockAddress
 from jobrunner.support.ids import JobId
 
-TTL_S = 30  # The lock service releases the locks after this long without a heartbeat.
+# The lock service releases the locks after this long without a heartbeat.
+TTL_S = 30
+
 CALL_S = 5.0  # Timeout for one call.
 
 

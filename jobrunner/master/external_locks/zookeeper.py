@@ -23,7 +23,9 @@ _NODE_TEMPLATES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
 _QUEUE_NODE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
 
 logger = logging.getLogger(__name__)
-logger.setLevel(logging.ERROR)  # At lower levels, kazoo logs every disconnect and even passwords.
+
+# At lower levels, kazoo logs every disconnect and even passwords.
+logger.setLevel(logging.ERROR)
 
 
 class _DisconnectingHandler(SequentialThreadingHandler):  # type: ignore[misc]
@@ -109,7 +111,8 @@ class ZooKeeperSession:
         own_node = self._own_node(queue, job)
         if own_node is None:
             node = f"{lock}/{self._node_template.format(job)}"
-            with contextlib.suppress(NodeExistsError):  # Another client created the path concurrently.
+            # Another client created the path concurrently.
+            with contextlib.suppress(NodeExistsError):
                 self._call(
                     "create", node, f"jobrunner job {job}".encode(), ephemeral=True, sequence=True, makepath=True
                 )

@@ -18,8 +18,13 @@ from jobrunner.support.errors import CorruptData, LogTooNew, Refused
 from jobrunner.support.ids import MemberId
 
 VERSION = 1
-TOKENS_PER_SECOND = 1 << 20  # Upper bound on the rate at which a group issues fencing tokens.
-TOKEN_MAX = 1 << 53  # Larger integers lose precision as double-precision floats.
+
+# Upper bound on the rate at which a group issues fencing tokens.
+TOKENS_PER_SECOND = 1 << 20
+
+# Larger integers lose precision as double-precision floats.
+TOKEN_MAX = 1 << 53
+
 _MAGIC = b"JRBACKUP"
 _HEADER = struct.Struct("<8sHIQ")
 _DIGEST_BYTES = 32
@@ -91,7 +96,8 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
     if not 0 < token_floor < TOKEN_MAX - TOKENS_PER_SECOND:
         raise Refused(f"the system clock is implausible: it reads {now_ms} ms since 1970")
     state.locks.last_token = max(state.locks.last_token, token_floor)
-    state.at_ms = now_ms  # The timestamp of the resulting events in job histories.
+    # The timestamp of the resulting events in job histories.
+    state.at_ms = now_ms
     for session in list(state.sessions.live.values()):
         state.sessions.end(session.id)
         worker_lost(state, session, "the masters were restored as a new group")

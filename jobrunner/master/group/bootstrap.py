@@ -35,7 +35,10 @@ logger = logging.getLogger(__name__)
 PATH = "/peer-status/"
 _RESPONSE_BYTES_MAX = 4096
 _POLL_S = 0.1
-_WAIT_FOR_ALL_PROBES = 4  # A new group waits this many probe timeouts for all masters, then accepts a majority.
+
+# A new group waits this many probe timeouts for all masters, then accepts a majority.
+_WAIT_FOR_ALL_PROBES = 4
+
 _WARNING_INTERVAL_S = 10.0
 
 
@@ -155,7 +158,8 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
         identity=config.member,
         name=f"master-{config.master_id}",
         host_names=[split_address(config.address)[0]],
-        admit=lambda _: wait_message(),  # Reject RPC connections for now, with this reason.
+        # Reject RPC connections for now, with this reason.
+        admit=lambda _: wait_message(),
     )
     server.values[PATH] = read_status
     await server.start(host, port)

@@ -33,7 +33,8 @@ from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import JobId, MemberId
 
-PART_ROWS = 2048  # Encoding this many rows takes about a millisecond.
+# Encoding this many rows takes about a millisecond.
+PART_ROWS = 2048
 
 _COLUMNS = ("state", *TASK_COLUMNS)
 _BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving", "speculative", "memory", "isolated")
@@ -172,8 +173,11 @@ def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: i
     return columns, entries, reopened
 
 
-HASHES_KEPT_MAX = 16  # Hashes retained per master, so that a slow leader can still fetch them.
-BACKOFF_FACTOR_MAX = 64  # Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
+# Hashes retained per master, so that a slow leader can still fetch them.
+HASHES_KEPT_MAX = 16
+
+# Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
+BACKOFF_FACTOR_MAX = 64
 
 
 class StateHash(msgspec.Struct, frozen=True):

@@ -23,10 +23,13 @@ from jobrunner.support.ids import MemberId
 
 logger = logging.getLogger(__name__)
 
-_BACKOFF_S = (0.0, 0.05, 0.2, 0.8)  # Delay before each request, because a follower may be lagging.
+# Delay before each request, because a follower may be lagging.
+_BACKOFF_S = (0.0, 0.05, 0.2, 0.8)
+
 _RESPONSE_BYTES_MAX = 4096
 
-Fetch = Callable[[str, str, int], Awaitable[bytes]]  # Called with address, path and bytes_max. Raises JobrunnerError.
+# Called with address, path and bytes_max. Raises JobrunnerError.
+Fetch = Callable[[str, str, int], Awaitable[bytes]]
 
 
 class CorruptionMonitor:

@@ -37,7 +37,9 @@ from jobrunner.support.settings.structs import RaftSection
 logger = logging.getLogger(__name__)
 
 _CHECK_S = 1.0  # Time between checks for lost masters.
-_ISOLATED_S = 3.0  # After this long without a leader, a master checks with its peers whether it is still a member.
+
+# After this long without a leader, a master checks with its peers whether it is still a member.
+_ISOLATED_S = 3.0
 
 
 def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
@@ -140,7 +142,8 @@ class GroupMembership:
         except MemberBehind as error:
             raise Unavailable(str(error)) from None
         except MemberRefused:
-            if self._is_voter(member):  # A concurrent request promoted it.
+            if self._is_voter(member):
+                # A concurrent request promoted it.
                 return await self.masters()
             raise
 
@@ -150,7 +153,8 @@ class GroupMembership:
             return await self.masters()
         await self._check_copies_remain(member)
         await self._check_quorum(lambda voters: voters - {member}, member)
-        if not self._is_member(member):  # A concurrent request removed it.
+        if not self._is_member(member):
+            # A concurrent request removed it.
             return await self.masters()
         logger.info("removing member %s", member)
         return master_list(await self._driver.change_members(Remove(member)))

@@ -24,7 +24,9 @@ from jobrunner.support.ids import MemberId
 
 logger = logging.getLogger(__name__)
 
-_KNOWN_DOWN_S = 0.5  # How long a status request waits for a master that is already known to be down.
+# How long a status request waits for a master that is already known to be down.
+_KNOWN_DOWN_S = 0.5
+
 _MEMBER_BYTES_MAX = 65_536
 
 

@@ -21,7 +21,9 @@ from jobrunner.support.ids import JobId, SessionId
 
 _SCAN_INTERVAL_S = 0.1
 _RECHECK_BACKOFF = Backoff(first_s=1.0, max_s=60.0)
-_RECHECK_FRACTION = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
+
+# A stranded job's recheck interval, as a fraction of the time it has waited.
+_RECHECK_FRACTION = 0.25
 
 
 class _Timer(msgspec.Struct):
@@ -66,7 +68,8 @@ def _next_command(
     state: MasterState, rule: PlacementRule, job: JobRecord, timer: _Timer, now: float
 ) -> AnyCommand | None:
     needed = access.unmet_requirement(state, job)
-    denied = job.exclusions.denied  # The workers that could not access one of the job's paths.
+    # The workers that could not access one of the job's paths.
+    denied = job.exclusions.denied
     should_recheck = any(not worker.may_retry for worker in denied.values())
 
     if needed is None:

@@ -43,15 +43,27 @@ from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, Stag
 from jobrunner.support.settings.structs import NotificationEvent, Settings
 from jobrunner.support.system.clock import update_median
 
-LONG_MS = 50.0  # Longer attempts are not prefetched (queued at a busy worker): another worker may be free sooner.
-PREFETCH_MS = 200.0  # Amount of work to prefetch. It must keep a slot busy until the leader assigns more.
-ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
+# Longer attempts are not prefetched (queued at a busy worker): another worker may be free sooner.
+LONG_MS = 50.0
+
+# Amount of work to prefetch. It must keep a slot busy until the leader assigns more.
+PREFETCH_MS = 200.0
+
+# An unreferenced blob is dropped if no client has queried it for this long.
+ORPHAN_BLOB_S = 600.0
+
 _BLOB_SCAN_INTERVAL_S = 1.0  # Interval between scans for orphaned blobs.
 _HANDOVER_INTERVAL_S = 0.25  # Interval between scans for map output on draining workers.
 LOST_WORKERS_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
-FORGOTTEN_JOBS_MAX = 1_000  # Jobs per ForgetJobs. Lowering jobs_kept_max can leave tens of thousands to drop.
-_SCALER_TIMEOUT_S = 30.0  # No task waits for a scaler that has been silent for this long.
-GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
+
+# Jobs per ForgetJobs. Lowering jobs_kept_max can leave tens of thousands to drop.
+FORGOTTEN_JOBS_MAX = 1_000
+
+# No task waits for a scaler that has been silent for this long.
+_SCALER_TIMEOUT_S = 30.0
+
+# A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
+GAP_S = 0.5
 
 
 class LeaderLimits(msgspec.Struct, frozen=True):
@@ -148,7 +160,8 @@ class Controller:
         self._stragglers.on_heartbeat(heartbeat.session, heartbeat.held)
         if heartbeat.load is not None:
             self.loads[heartbeat.session] = heartbeat.load
-        if worker.heartbeats_waited:  # The worker has attempts that are waiting for a slot.
+        if worker.heartbeats_waited:
+            # The worker has attempts that are waiting for a slot.
             self._workers_with_queue[heartbeat.session] = None
         else:
             self._workers_with_queue.pop(heartbeat.session, None)
@@ -172,12 +185,15 @@ class Controller:
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
                     # Skip copies of finished work: they are so fast that any real task would look like a straggler.
                     self._stragglers.record_run_time(*key, mean_ms)
-                if max(mean_ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
+
+                # Shorter run times may be dominated by CPU contention.
+                if max(mean_ms, median_ms) > LONG_MS:
                     self.health.record_success(session, mean_ms / max(median_ms, 1.0), now)
 
         for item in items:
             if isinstance(item, AttemptFailure):
-                if item.cause in COUNTS_AS_FAILURE and not item.denials:  # Denials report inaccessible paths.
+                # Denials report inaccessible paths.
+                if item.cause in COUNTS_AS_FAILURE and not item.denials:
                     self._failures.add(session, item.attempt, now)
                 continue
 
@@ -450,7 +466,8 @@ class Controller:
             return False
         task = running.attempt
         if next_job is None and state.jobs[task.job].exclusions.has_any:
-            return False  # The free slots may be on workers that the job cannot use.
+            # The free slots may be on workers that the job cannot use.
+            return False
         return not is_retry(*state.records_of(task), task.partition)
 
     def _placer(self, state: MasterState, rule: PlacementRule, now: float) -> Placer:

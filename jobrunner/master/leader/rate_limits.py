@@ -13,8 +13,11 @@ from jobrunner.engine.functions.rate_limit import HORIZON_S, RESERVATION_S, Call
 from jobrunner.protocol.worker import RESERVE_TIMEOUT_S, ReserveCalls
 from jobrunner.support.ids import JobId
 
-_THROTTLED_BACKLOG_S = 0.25  # A shorter backlog is a burst of simultaneous requests, not throttling.
-_THROTTLED_LINGER_S = 2.0  # A job is reported as throttled for this long after its last delayed reservation.
+# A shorter backlog is a burst of simultaneous requests, not throttling.
+_THROTTLED_BACKLOG_S = 0.25
+
+# A job is reported as throttled for this long after its last delayed reservation.
+_THROTTLED_LINGER_S = 2.0
 
 
 class ThrottledPeriod(msgspec.Struct):

@@ -45,8 +45,12 @@ Drops = dict[tuple[EndCause, str], list[Token]]  # The attempts to revoke, by ca
 NOT_HELD = (EndCause.UNSTARTED, "the worker does not hold it")
 
 _START_BYTES = 256  # Size of a Start without its schema.
-RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
-STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats may move to another worker.
+
+# Instructions are resent after this many heartbeats without an acknowledgement.
+RESEND_HEARTBEATS = 2
+
+# An attempt that stays queued for this many heartbeats may move to another worker.
+STUCK_HEARTBEATS = 2
 
 
 class WorkerReconciler(msgspec.Struct):
@@ -167,7 +171,8 @@ class WorkerReconciler(msgspec.Struct):
             start = _start_instruction(state, running, is_first=running.attempt.job not in self.checked_jobs)
             # Each input after the first counts as another item.
             items_max -= len(start.inputs[1:])
-            items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
+            # A large schema counts as several items.
+            items_max -= start.schema_bytes // _START_BYTES
             if items and len(items) >= items_max:
                 break
             items.append(start)

@@ -17,9 +17,12 @@ from jobrunner.support.errors import Compacted, Refused
 from jobrunner.support.ids import ClientId
 
 CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
-_REVISION_LIMIT = 1 << 40  # Greater than any revision. See `_encode_cursor`.
 
-StagedChanges = dict[str, lock_protocol.KeyValue | None]  # A transaction's pending writes. None deletes the key.
+# Greater than any revision. See `_encode_cursor`.
+_REVISION_LIMIT = 1 << 40
+
+# A transaction's pending writes. None deletes the key.
+StagedChanges = dict[str, lock_protocol.KeyValue | None]
 
 
 class KvStore:

@@ -34,9 +34,12 @@ from jobrunner.support.system.clock import rfc3339
 
 FORCED_KEPT_MAX = 100
 WAITERS_SHOWN_MAX = 100
-OWNERS_SHOWN_MAX = 1_000  # Limit on the listed holders, and on the listed delays, of one lock.
 
-Ticket = tuple[ClientId, int]  # Identifies a lock request: the client, and the sequence number of its Acquire.
+# Limit on the listed holders, and on the listed delays, of one lock.
+OWNERS_SHOWN_MAX = 1_000
+
+# Identifies a lock request: the client, and the sequence number of its Acquire.
+Ticket = tuple[ClientId, int]
 
 
 class LockRequest(msgspec.Struct, frozen=True):
@@ -283,7 +286,8 @@ def _owners(requests: dict[Ticket, LockRequest] | dict[Token, LockRequest], limi
             token=request.token or None,
             shared=request.shared,
             since=rfc3339(request.since_ms),
-            age_s=max(0, now_ms - request.since_ms) / 1000,  # The clocks of masters differ.
+            # The clocks of masters differ.
+            age_s=max(0, now_ms - request.since_ms) / 1000,
         )
         for request in islice(requests.values(), limit)
     ]

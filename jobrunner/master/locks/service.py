@@ -51,7 +51,8 @@ class LockService:
         if isinstance(operation, Acquire):
             owner = self.clients.live[client].owner
             return self.names.acquire(client, sequence, operation, owner=owner, at_ms=at_ms, limits=self.limits)
-        if isinstance(operation, Release):  # Its ticket is the sequence number of the Acquire.
+        if isinstance(operation, Release):
+            # Its ticket is the sequence number of the Acquire.
             return ReleaseResult(self.names.release(client, operation.name, operation.ticket, at_ms))
         return self.keys.transact(client, operation, self.limits)
 

@@ -18,7 +18,8 @@ from jobrunner.protocol.values import Capacity, HostInfo, Place
 from jobrunner.support.errors import Refused, SessionEnded
 from jobrunner.support.ids import ClientId, SessionId
 
-STOPPING = "it is shutting down"  # The reason recorded when a worker drains itself. That drain ends with the session.
+# The reason recorded when a worker drains itself. That drain ends with the session.
+STOPPING = "it is shutting down"
 
 
 class WorkerSession(msgspec.Struct, frozen=True):

@@ -57,5 +57,6 @@ def dataset(url: str) -> dict[str, object]:
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     if scheme not in _SCHEMES:
-        path = slash + path  # File system paths start with a slash.
+        # File system paths start with a slash.
+        path = slash + path
     return {"namespace": f"{_SCHEMES.get(scheme, scheme)}://{host}", "name": path or "/"}

@@ -31,7 +31,10 @@ logger = logging.getLogger(__name__)
 
 BACKOFF_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Delay before each attempt, about an hour in total.
 _POLL_S = 0.1
-_CONCURRENCY_MAX = 4  # Concurrent requests per sink, so that a hung sink cannot block the others.
+
+# Concurrent requests per sink, so that a hung sink cannot block the others.
+_CONCURRENCY_MAX = 4
+
 _POST_TIMEOUT_S = 10.0
 _RECORD_RETRY_S = 1.0  # Retry interval for recording a result.
 assert len(BACKOFF_S) == TRIES_MAX
@@ -95,7 +98,9 @@ class NotificationSender:
                 sink = notification.sink
                 if sink not in self._sinks or requests_by_sink[sink] >= _CONCURRENCY_MAX:
                     continue
-                if sink in seen_sinks or (job, sink) in self._sending:  # A job's notifications stay in order.
+
+                # A job's notifications stay in order.
+                if sink in seen_sinks or (job, sink) in self._sending:
                     continue
                 seen_sinks.add(sink)
                 # A new leader restarts the delay, because the times of attempts are not logged.
@@ -150,7 +155,8 @@ class NotificationSender:
             return f"no response within {_POST_TIMEOUT_S:g} s"
         except aiohttp.ClientConnectorError as error:
             return f"cannot connect: {error.strerror or type(error).__name__}"
-        except aiohttp.ClientError as error:  # Its message may contain the URL.
+        except aiohttp.ClientError as error:
+            # Its message may contain the URL.
             return type(error).__name__
         except (OSError, UnicodeDecodeError) as error:
             return f"secret_file: {getattr(error, 'strerror', None) or type(error).__name__}"

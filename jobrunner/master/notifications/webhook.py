@@ -63,7 +63,8 @@ def _shortened(error: JobError | None) -> JobError | None:
         return None
     traceback = None
     if error.traceback:
-        traceback = error.traceback[-_TRACEBACK_MAX:]  # Keep the end, which shows the cause.
+        # Keep the end, which shows the cause.
+        traceback = error.traceback[-_TRACEBACK_MAX:]
     return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
 
 

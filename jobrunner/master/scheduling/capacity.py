@@ -18,7 +18,8 @@ from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import JobId, SessionId, StageName
 
-PREFETCH_MAX = 8_192  # Queued attempts per worker. A heartbeat lists them all and must fit in a frame.
+# Queued attempts per worker. A heartbeat lists them all and must fit in a frame.
+PREFETCH_MAX = 8_192
 
 
 def prefetch_limit(slots: int, depth: int) -> int:
@@ -179,7 +180,8 @@ class LeastLoadedWorkers:
 #
 # Reservations are not replicated. A new leader simply makes its own.
 
-_WORKERS_PER_RESERVATION = 4  # At most a quarter of the workers are reserved, but one is always allowed.
+# At most a quarter of the workers are reserved, but one is always allowed.
+_WORKERS_PER_RESERVATION = 4
 
 
 class FittingWorkers:
@@ -201,7 +203,8 @@ class FittingWorkers:
         self, resources: ResourceRequest, slots_max: float, excluded: Container[SessionId]
     ) -> tuple[SessionId, int] | None:
         """Return a worker on which the task fits now in at most `slots_max` slots, and the slots it takes, or None."""
-        for shape in sorted(self._state.assigned.shapes, key=_shape_sort_key):  # Save large workers for large tasks.
+        # Save large workers for large tasks.
+        for shape in sorted(self._state.assigned.shapes, key=_shape_sort_key):
             slots = slots_for(resources, shape)
             id = None
             if 0 < slots <= slots_max:

@@ -92,7 +92,9 @@ class PendingWork:
 # The weights start at 1/16 for the lowest priority, and grow fourfold with each level.
 PRIORITY_WEIGHTS = {priority: 4.0**level for level, priority in enumerate(reversed(Priority), -2)}
 _HALF_LIFE_S = 300.0  # Half-life of recorded usage.
-_HALF_LIVES_MAX = 300  # Usage is rescaled after this many, long before its weight would overflow a float.
+
+# Usage is rescaled after this many, long before its weight would overflow a float.
+_HALF_LIVES_MAX = 300
 
 
 class QueueRule(msgspec.Struct, frozen=True):
@@ -118,7 +120,9 @@ class SharingRules(msgspec.Struct, frozen=True):
         return max(1, int(share * slots))
 
 
-_SHARE_MIN = 0.01  # The minimum default share, used when the configured shares add up to the whole cluster.
+# The minimum default share, used when the configured shares add up to the whole cluster.
+_SHARE_MIN = 0.01
+
 _UNKNOWN_QUEUE = QueueRule(_SHARE_MIN)
 
 
@@ -188,7 +192,9 @@ class UsageHistory:
 
 
 _ROOT = ""  # The whole cluster, whose claimants are the queues.
-Turn = tuple[float, float, int]  # A sort key. See `Claimant.turn`.
+
+# A sort key. See `Claimant.turn`.
+Turn = tuple[float, float, int]
 
 
 class Claimant(msgspec.Struct, eq=False):
@@ -404,7 +410,8 @@ class FairOrder:
         parents = ((user.heap, user.key), (queue.heap, queue.key), (self._heap, _ROOT))
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
-            if not turn:  # Aging promoted this claimant.
+            if not turn:
+                # Aging promoted this claimant.
                 self._usage.promoted_at[parent] = self._now
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)

@@ -26,7 +26,8 @@ from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import JobId, SessionId, StageName, Token
 
-_SKIPPED_MAX = 16  # Tasks skipped per stage and tick because no worker has enough available slots.
+# Tasks skipped per stage and tick because no worker has enough available slots.
+_SKIPPED_MAX = 16
 
 
 class _Lender(msgspec.Struct, frozen=True):

@@ -25,7 +25,9 @@ from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.support.ids import JobId, SessionId, StageName
 from jobrunner.support.spec.plan_values import DataHost
 
-_OUTPUTS_MAX = 10_000  # Locality is ignored above this many outputs, which are widely spread and expensive to scan.
+# Locality is ignored above this many outputs, which are widely spread and expensive to scan.
+_OUTPUTS_MAX = 10_000
+
 _Sources = tuple[JobId, tuple[StageName, ...]]  # The stages that shuffle into a task.
 
 
@@ -89,8 +91,13 @@ def _worker_with_most_output(sources: list[StageRecord]) -> SessionId:
 # Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
 
 WINDOW = 4_096
-_REBUILD_DIVISOR = 64  # The window is rebuilt once the reopened maps amount to 1/64 of its size.
-_SKIPPED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
+
+# The window is rebuilt once the reopened maps amount to 1/64 of its size.
+_REBUILD_DIVISOR = 64
+
+# Maps skipped per job and tick because they cannot run on any worker with capacity.
+_SKIPPED_MAX = 256
+
 PlacedMap = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
 
 
@@ -221,7 +228,8 @@ class DataLocalMaps:
                 if self._is_open(partitions[-1]) and not is_retry(self._job, self._stage, partitions[-1]):
                     if allows(self._job, self._stage, partitions[-1], id):
                         return partitions[-1]
-                    break  # Another worker on the same host may have access.
+                    # Another worker on the same host may have access.
+                    break
                 # If its placement is never applied, `_take_next` still finds the map.
                 partitions.pop()
         return None
@@ -251,7 +259,8 @@ class DataLocalMaps:
                     _, worker, _ = placement
                     local_map = self._local_map(worker)
                     if local_map is not None:
-                        return local_map, worker, 1  # Queue a data-local map at that worker instead.
+                        # Queue a data-local map at that worker instead.
+                        return local_map, worker, 1
 
                 if placement or (candidates is not None and not candidates):
                     return placement

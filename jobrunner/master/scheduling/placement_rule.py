@@ -28,7 +28,10 @@ from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
 
 TASKS_MAX = 10_000  # Failed tasks tracked per job.
 _COMMIT_BACKOFF = Backoff(first_s=0.1, max_s=5.0)
-_WAIT_FACTOR_MAX = 8  # The longest wait for another place, as a multiple of the first.
+
+# The longest wait for another place, as a multiple of the first.
+_WAIT_FACTOR_MAX = 8
+
 # If more machines than this cannot access a job's paths, the paths are at fault, and no other machine is requested.
 _DENIED_MACHINES_MAX = 2
 

@@ -35,9 +35,16 @@ from jobrunner.protocol.values import TaskKind
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
 
 _COPIES_MAX = 2  # Concurrent copies of finished output on each worker.
-_SKIPPED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on any worker with capacity.
-STARTING_JOBS_MAX = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
-STARTED_JOBS_MAX = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
+
+# Tasks skipped per job and tick because they cannot run on any worker with capacity.
+_SKIPPED_MAX = 1_000
+
+# Per-worker limit on jobs that are being set up or awaiting their first task.
+STARTING_JOBS_MAX = 4
+
+# Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
+STARTED_JOBS_MAX = 32
+
 _SETUP = StageName(TaskKind.SETUP.value)
 PrefetchDepth = Callable[[JobRecord, StageRecord], int]
 
@@ -59,7 +66,8 @@ class OpenTasks:
         while self._position == len(self._tasks):
             if self.stage is None:
                 return None
-            if len(self._tasks) < self._requested:  # The stage is exhausted.
+            if len(self._tasks) < self._requested:
+                # The stage is exhausted.
                 self.leave_stage()
                 continue
             self._requested = max(2 * self._requested, self._requested + batch_size)
@@ -136,10 +144,12 @@ class Placer:
         jobs = list(self._pending_work.open.values())
         is_full = not (self._capacity.free or self._state.assigned.queued)
         if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
-            return  # All slots are running long attempts.
+            # All slots are running long attempts.
+            return
 
         # Skip jobs that fit no worker. Aging promotes the job that has waited longest, and would always pick them.
-        shapes = self._state.assigned.shapes  # The slot counts and capacities of the live workers.
+        # The slot counts and capacities of the live workers.
+        shapes = self._state.assigned.shapes
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
 
@@ -300,9 +310,11 @@ class Placer:
             elif later_requirements_may_differ(job, stage, partition):
                 tasks.blocked = range(partition, same_requirement_until(job, stage, partition))
             elif candidates is None:
-                tasks.leave_stage()  # Another stage may need fewer resources.
+                # Another stage may need fewer resources.
+                tasks.leave_stage()
             else:
-                tasks.put_back()  # It may still be queued at a busy worker.
+                # It may still be queued at a busy worker.
+                tasks.put_back()
                 break
         return 0
 

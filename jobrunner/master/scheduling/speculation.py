@@ -29,8 +29,13 @@ from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
 
 SLOW_FACTOR = 2.0
-SLOW_MS_MIN = 1_000.0  # Minimum run time of a straggler. Below it, speculation would save little.
-COMMIT_FACTOR = 2.5  # The typical run time of a commit task is assumed to be this multiple of SLOW_MS_MIN.
+
+# Minimum run time of a straggler. Below it, speculation would save little.
+SLOW_MS_MIN = 1_000.0
+
+# The typical run time of a commit task is assumed to be this multiple of SLOW_MS_MIN.
+COMMIT_FACTOR = 2.5
+
 FINISHED_TASKS_MIN = 10
 _RUN_TIMES_MAX = 31  # Number of recent run times kept per stage.
 

@@ -16,7 +16,8 @@ from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.support.errors import DirectoryCopied
 from jobrunner.support.ids import SessionId
 
-_CLOSE_GRACE_S = 0.1  # A dead process's last request may be read just before its connection closes.
+# A dead process's last request may be read just before its connection closes.
+_CLOSE_GRACE_S = 0.1
 
 
 class CloneDetector:

@@ -52,7 +52,9 @@ from jobrunner.support.errors import JobEnded, NotLeader, Refused, SessionEnded
 from jobrunner.support.ids import Hash, JobId, SessionId
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
-_HEARTBEAT_BATCHES = 80  # Batches per heartbeat interval in a large cluster: one every 50 ms for 2,000 workers.
+
+# Batches per heartbeat interval in a large cluster: one every 50 ms for 2,000 workers.
+_HEARTBEAT_BATCHES = 80
 
 
 class Master(StateAccess, Protocol):
@@ -108,9 +110,11 @@ class RequestDispatcher:
             worker_protocol.DrainSession: self._drain_session,
             worker_protocol.LeaveCluster: self._leave,
             worker_protocol.Report: self._report,
-            worker_protocol.OfferBlocks: self._offer,  # Map output that a worker already has on its disk.
+            # Map output that a worker already has on its disk.
+            worker_protocol.OfferBlocks: self._offer,
             worker_protocol.ReportLostOutput: self._lost_output,
-            worker_protocol.ReserveCalls: self._reserve_calls,  # Calls of a user's function under a rate limit.
+            # Calls of a user's function under a rate limit.
+            worker_protocol.ReserveCalls: self._reserve_calls,
             client_protocol.HaveBlobs: self._have_blobs,
             client_protocol.PutBlob: self._put_blob,
             client_protocol.SubmitJob: lambda message: self._submit(message, {}),
@@ -228,7 +232,8 @@ class RequestDispatcher:
         if message.kind is worker_protocol.LossKind.UNREACHABLE:
             controller = self._master.require_leader()
             if not controller.is_link_broken(self._master.state, message.reader, message.lost):
-                return Ack()  # The reader keeps trying, and reports again.
+                # The reader keeps trying, and reports again.
+                return Ack()
         await self._master.propose(commands.LoseOutput(message.reader, message.lost, message.kind))
         return Ack()
 

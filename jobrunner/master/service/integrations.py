@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 async def send_notifications(master: Master, requests: RequestDispatcher, controller: Controller) -> None:
     """Send notifications until `controller` loses leadership."""
-    from jobrunner.master.notifications.sender import NotificationSender  # Lazy: most clusters have no sinks.
+    # Lazy: most clusters have no sinks.
+    from jobrunner.master.notifications.sender import NotificationSender
 
     def is_leader() -> bool:
         try:
@@ -66,7 +67,8 @@ class LockHolders:
         for lock_service in services:
             holder = self._lock_holders.get(lock_service)
             if holder is None:
-                from jobrunner.master.external_locks.holder import LockHolder  # Lazy: most jobs have no external lock.
+                # Lazy: most jobs have no external lock.
+                from jobrunner.master.external_locks.holder import LockHolder
 
                 forward = partial(self._forward_report, lock_service)
                 holder = self._lock_holders[lock_service] = LockHolder(lock_service, forward)
@@ -84,7 +86,8 @@ class LockHolders:
         """Forward a report from the holder's thread to the event loop."""
         try:
             self._loop.call_soon_threadsafe(self._on_report, lock_service, report)
-        except RuntimeError:  # The loop is closed, so the process is exiting.
+        except RuntimeError:
+            # The loop is closed, so the process is exiting.
             self._lock_holders.clear()
 
     def _on_report(self, lock_service: str, report: "ExternalLockReport") -> None:
@@ -98,7 +101,8 @@ class LockHolders:
     async def _record(self, command: RecordExternalLock) -> None:
         try:
             await self._master.propose(command)
-        except JobrunnerError as error:  # The holder will report again.
+        except JobrunnerError as error:
+            # The holder will report again.
             logger.info("%s: %s", type(command).__name__, error)
         finally:
             del self._recording[command.lock_service]

@@ -56,11 +56,17 @@ from jobrunner.support.system.files import TEMPORARY, RealFileSystem, make_direc
 
 logger = logging.getLogger(__name__)
 
-ORPHAN_S = 600.0  # The blobs of a job that is not submitted are deleted after this long without a request.
+# The blobs of a job that is not submitted are deleted after this long without a request.
+ORPHAN_S = 600.0
 
 _SWEEP_S = 1.0
-_BACKOFF = Backoff(first_s=1.0, max_s=60.0)  # Delay before a failed copy is retried.
-_POLL_S = 2.0  # A request for a copy waits this long before it is answered with 202.
+
+# Delay before a failed copy is retried.
+_BACKOFF = Backoff(first_s=1.0, max_s=60.0)
+
+# A request for a copy waits this long before it is answered with 202.
+_POLL_S = 2.0
+
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
 # After a blob is stored, free space equal to its size must remain for the log, clamped to these bounds.
@@ -259,7 +265,8 @@ class LargeBlobs:
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
         calls = [asyncio.create_task(post(self._http, voter.address, request)) for voter in self._other_voters()]
-        statuses = [200] * (len(voters) - len(calls))  # Count this master's own copy, if it is a voter.
+        # Count this master's own copy, if it is a voter.
+        statuses = [200] * (len(voters) - len(calls))
 
         try:
             for call in asyncio.as_completed(calls):
@@ -273,7 +280,8 @@ class LargeBlobs:
         finally:
             for task in calls:
                 task.cancel()
-                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark errors as retrieved.
+                # Mark errors as retrieved.
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())
 
         if len(statuses) >= quorum:
             return 200 if statuses.count(200) >= quorum else 202
@@ -325,7 +333,8 @@ class LargeBlobs:
                 raise Unavailable("no master on this file system has the blob")
 
         try:
-            await self._store(blob, 0, link)  # A hard link needs no disk space.
+            # A hard link needs no disk space.
+            await self._store(blob, 0, link)
         except Unavailable:
             async with self._copy_semaphore:
                 await self._store(blob, size, lambda path: self._download(blob, size, path))
@@ -335,7 +344,8 @@ class LargeBlobs:
         others = self._other_voters()
         random.shuffle(others)
         failure: JobrunnerError = Unavailable("there is no other master")
-        transient_error: JobrunnerError | None = None  # The error of a voter that may have the blob.
+        # The error of a voter that may have the blob.
+        transient_error: JobrunnerError | None = None
         for other in others:
             try:
                 await download(self._http, [other.address], blob, path, bytes_max=size, is_durable=True)
@@ -343,7 +353,8 @@ class LargeBlobs:
             except (Unavailable, Refused, CorruptData) as error:
                 failure = error
                 has_no_copy = isinstance(error, CorruptData) or error.fields.get("status") == _NOT_FOUND
-                is_predecessor = other.master_id == self._config.master_id  # This master replaces that lost voter.
+                # This master replaces that lost voter.
+                is_predecessor = other.master_id == self._config.master_id
                 if not has_no_copy and not is_predecessor:
                     transient_error = error
         if transient_error is not None:

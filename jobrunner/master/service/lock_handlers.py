@@ -139,7 +139,8 @@ class LockRequests:
                 if not self._lock_waiters[ticket]:
                     del self._lock_waiters[ticket]
         outcome = self._outcome(message)
-        if outcome is None:  # This master's state may be stale.
+        if outcome is None:
+            # This master's state may be stale.
             await self._master.barrier()
             self._service.clients.session(message.client)  # Raises SessionEnded.
             outcome = self._outcome(message)
@@ -172,7 +173,8 @@ class LockRequests:
         except Refused:
             requested = (message.name, message.token, message.reason)
             if requested not in [(forced.name, forced.token, forced.reason) for forced in self._service.names.forced]:
-                raise  # Otherwise this is a retry of a request that already succeeded.
+                # Otherwise this is a retry of a request that already succeeded.
+                raise
         return Ack()
 
     # --- key-value store ---------------------------------------------------------------------------------------------

@@ -90,11 +90,13 @@ def trigger_failpoints(command: AnyCommand, result: object, state: MasterState) 
         failpoint("master.submit.applied")
     elif isinstance(command, Assign):
         failpoint("master.assign.applied")
-    elif isinstance(command, CommitJob) and result is True:  # A premature CommitJob is a no-op.
+    elif isinstance(command, CommitJob) and result is True:
+        # A premature CommitJob is a no-op.
         failpoint("master.commit.applied")
     elif isinstance(command, EndAttempts):
         for item in command.items:
-            job = state.jobs.get(item.attempt.job)  # None if the job was evicted before the report arrived.
+            # None if the job was evicted before the report arrived.
+            job = state.jobs.get(item.attempt.job)
             if job is None:
                 continue
             stage = job.stage(item.attempt.stage)
@@ -117,18 +119,28 @@ TICK_S = 0.05
 # Delays between checks of a worker's process, which may remain visible briefly after its sockets close.
 _PROBE_DELAYS_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_POLL_S = 1.0  # Time between checks of the other masters' feature levels.
-_OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
-_FAILURE_REPORT_S = 10.0  # Failing ticks are logged this often. If they keep failing, leadership is transferred.
-_STALE_S_MAX = 10.0  # A master whose state may be this far out of date accepts no personal tokens.
+
+# The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
+_OVERDUE_MS = 1_000
+
+# Failing ticks are logged this often. If they keep failing, leadership is transferred.
+_FAILURE_REPORT_S = 10.0
+
+# A master whose state may be this far out of date accepts no personal tokens.
+_STALE_S_MAX = 10.0
+
 _WORKERS_PER_TICK = 64  # The most workers whose attempts one tick reconciles with the state.
-_READS_PER_TURN = 32  # Reads served per event loop iteration. One read barrier can release a read from every worker.
+
+# Reads served per event loop iteration. One read barrier can release a read from every worker.
+_READS_PER_TURN = 32
 
 
 def _engine_class(rules: GroupRules) -> type[Engine]:
     """Choose the consensus protocol. Nothing else in a master depends on the choice."""
     if rules.protocol == "raft":
         return RaftEngine
-    from jobrunner.consensus.paxos.engine import PaxosEngine  # Lazy: the import would delay every `jobrunner run`.
+    # Lazy: the import would delay every `jobrunner run`.
+    from jobrunner.consensus.paxos.engine import PaxosEngine
 
     assert rules.protocol == "paxos", rules
     return PaxosEngine
@@ -236,7 +248,8 @@ class MasterServer:
             identity=config.member,
             name=f"master-{config.master_id}",
             host_names=[split_address(config.address)[0]],
-            fast_path=self._try_fast_path,  # Serves simple lock and key operations without an asyncio task.
+            # Serves simple lock and key operations without an asyncio task.
+            fast_path=self._try_fast_path,
         )
         server.generation = self.token_generation
         server.values["/blobs/"] = self._get_blob
@@ -274,7 +287,8 @@ class MasterServer:
     async def start(self, host: str, port: int) -> str:
         try:
             address = await self._server.start(host, port)
-        except SpecError:  # The port is taken. Nothing else has been started yet.
+        except SpecError:
+            # The port is taken. Nothing else has been started yet.
             await self._links.close()
             await self._http.close()
             raise
@@ -601,7 +615,8 @@ class MasterServer:
         return self._decoder.decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        if (grant := peer.peer.grant) is not None:  # The client uses a personal token.
+        if (grant := peer.peer.grant) is not None:
+            # The client uses a personal token.
             await self._server.check_valid(grant)
             await check_permitted(grant, message, self)
         if peer.peer.role == "worker":

@@ -197,7 +197,8 @@ def validate_result(job: JobRecord | None, item: worker_protocol.Ended) -> worke
 
     if isinstance(item, worker_protocol.AttemptFailure):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
-        reported = item.denials[: INPUT_PATHS_MAX + 1]  # One for each input path, and one for the output.
+        # One for each input path, and one for the output.
+        reported = item.denials[: INPUT_PATHS_MAX + 1]
         denials = tuple(replace(denial, reason=denial.reason[:NAME_CHARS_MAX]) for denial in reported)
         return replace(
             item,

@@ -255,7 +255,8 @@ class RecordExternalLock(Command, frozen=True):
     responses: list[ExternalLockResponse] = []
 
     def __repr__(self) -> str:
-        return f"RecordExternalLock({len(self.responses)} responses)"  # The session is a secret.
+        # The session is a secret.
+        return f"RecordExternalLock({len(self.responses)} responses)"
 
 
 class HashState(Command, frozen=True):

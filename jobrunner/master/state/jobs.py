@@ -50,8 +50,11 @@ from jobrunner.support.spec.column_types import is_row_schema
 #
 # Every task also requires the paths that no worker has accessed yet, so no work starts on a job that cannot finish.
 
-LISTED_MAX = 100  # Limit on workers shown in a status, or remembered after they are lost or the job ends.
-SOURCES_MAX = 16  # A worker that fails to reach more than this many sources is considered cut off from all.
+# Limit on workers shown in a status, or remembered after they are lost or the job ends.
+LISTED_MAX = 100
+
+# A worker that fails to reach more than this many sources is considered cut off from all.
+SOURCES_MAX = 16
 
 
 class Requirement(msgspec.Struct, frozen=True):

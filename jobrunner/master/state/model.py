@@ -64,7 +64,8 @@ class EventLog(msgspec.Struct):
 # Counters must never decrease, even when job records are dropped or the leader changes. A job's attempts are therefore
 # added to these replicated totals when it is cleaned up; until then they are counted in the job.
 
-NAMES_MAX = 1_000  # Job names tracked. The name whose latest job ended longest ago is evicted.
+# Job names tracked. The name whose latest job ended longest ago is evicted.
+NAMES_MAX = 1_000
 
 
 class AttemptTotals(msgspec.Struct, array_like=True):

@@ -83,7 +83,8 @@ def task_resource_request(
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
     resources = stage.spec.resources
-    increased_bytes = stage.memory.get(partition, 0)  # Set if the task has run out of memory.
+    # Set if the task has run out of memory.
+    increased_bytes = stage.memory.get(partition, 0)
     if increased_bytes:
         possible_bytes = min(increased_bytes, largest_memory(shapes, resources) or increased_bytes)
         resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible_bytes))

@@ -241,7 +241,8 @@ def _job_image(job: JobRecord) -> _JobImage:
     fields["stages"] = [_stage_image(stage) for stage in job.stages.values()]
     fields["commit_stages"] = [_stage_image(stage) for stage in job.commit_stages.values()]
     fields["workers_used"] = list(job.workers_used)
-    return _JobImage(**fields)  # Raises if the image lacks a field of the record.
+    # Raises if the image lacks a field of the record.
+    return _JobImage(**fields)
 
 
 def _stage_image(stage: StageRecord) -> _StageImage:

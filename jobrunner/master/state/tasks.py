@@ -31,7 +31,9 @@ from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 DIGEST_MASK = (1 << 64) - 1
-COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP})  # They need no slot.
+
+# They need no slot.
+COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP})
 
 
 class TaskState(IntEnum):
@@ -81,7 +83,9 @@ def estimate_start_ms(running: AssignedAttempt | None, *, ended_ms: int, ran_ms:
     return running.at_ms
 
 
-RUN_TIME_BUCKETS = 24  # Buckets in the run time histogram. The last one is unbounded.
+# Buckets in the run time histogram. The last one is unbounded.
+RUN_TIME_BUCKETS = 24
+
 RUN_FIELDS = 5  # Fields per task in StageRecord.runs.
 _WORKER = struct.Struct("=I")
 _STATISTICS = struct.Struct("=4I")

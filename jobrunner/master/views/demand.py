@@ -19,8 +19,11 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import SessionId
 
-FAILURE_KEPT_MS = 900_000  # How long a failed job's workers are kept, to preserve its logs and finished work.
-_KINDS_MAX = 256  # Kinds of slots in one message. The others are listed once these have been served.
+# How long a failed job's workers are kept, to preserve its logs and finished work.
+FAILURE_KEPT_MS = 900_000
+
+# Kinds of slots in one message. The others are listed once these have been served.
+_KINDS_MAX = 256
 
 
 def slot_demand(state: MasterState, leader: Controller, *, now: float, now_ms: int) -> SlotDemand:

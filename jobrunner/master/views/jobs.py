@@ -62,8 +62,11 @@ from jobrunner.support.system.clock import rfc3339
 # The estimate is a range, based on the durations of finished tasks. It is withheld until every remaining stage has
 # enough finished tasks, and while the job has no slot, because a wrong estimate is worse than none.
 
-FINISHED_MIN = 10  # Finished tasks required per stage, or half the tasks of a smaller stage.
-_SLOWDOWN_MAX = 1.3  # The remaining tasks may be slower than the finished ones by this factor.
+# Finished tasks required per stage, or half the tasks of a smaller stage.
+FINISHED_MIN = 10
+
+# The remaining tasks may be slower than the finished ones by this factor.
+_SLOWDOWN_MAX = 1.3
 
 
 def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
@@ -81,7 +84,8 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
         # Assume that the running tasks are half done.
         work_ms = mean_ms * (stage.open_count + len(stage.running) / 2) / slots
         low_ms += work_ms
-        high_ms += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
+        # The last task may run alone.
+        high_ms += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)
     return int(low_ms), int(high_ms)
 
 
@@ -95,11 +99,21 @@ def _quantile_ms(run_times: Sequence[int], quantile: float) -> int:
 
 _SCANNED_MAX = 5_000  # Jobs scanned per list request.
 WORKERS_MAX = 500  # Workers per response.
-_JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
-_EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
+
+# Statuses per response. The leader builds them on its event loop.
+_JOBS_MAX = 50
+
+# Events of a job per response, unless the request sets a limit.
+_EVENTS_MAX = 500
+
 _MATCHES_MAX = 10  # Ids per response to FindJobs, and warnings in an oversized status.
-_HEAVY_ROWS_MIN = 100  # A key with fewer rows is never reported as heavy.
-_HEAVY_KEY_DIVISOR = 100  # A heavy key must also account for at least 1/100 of all rows.
+
+# A key with fewer rows is never reported as heavy.
+_HEAVY_ROWS_MIN = 100
+
+# A heavy key must also account for at least 1/100 of all rows.
+_HEAVY_KEY_DIVISOR = 100
+
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
 OMITTED = "jobrunner.omitted"
 _Row = TypeVar("_Row")
@@ -185,7 +199,8 @@ def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
         report = make_report(
             submit.job, submit.key, submit.output, job.tally.counters, rows_written=job.written.records
         )
-    if report.outcome is not RunOutcome.COMMITTED:  # The job's files were discarded.
+    if report.outcome is not RunOutcome.COMMITTED:
+        # The job's files were discarded.
         return replace(status, report=report, written=client_protocol.OutputTotals())
     return replace(status, report=report)
 
@@ -534,7 +549,8 @@ def _worker_info(session: WorkerSession, worker_state: WorkerState, reason: str)
 # Tracks which jobs changed after a log index. Event streams poll it several times per second. Tracking starts with the
 # first request, so earlier changes are unknown.
 
-_CHANGED_JOBS_MAX = 1_000  # With more changed jobs than this, the client must reload instead.
+# With more changed jobs than this, the client must reload instead.
+_CHANGED_JOBS_MAX = 1_000
 
 
 class ChangeLog:

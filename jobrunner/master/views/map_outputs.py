@@ -20,9 +20,15 @@ from jobrunner.support.encoding.integers import little_endian
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.ids import JobId, SessionId, StageName
 
-PART_BYTES = 131_072  # Larger parts cost more per byte, and one iteration of the event loop may send dozens.
-_ROW_BYTES = 80  # The typical size of a row, including the address of its worker.
-_CHANGES_KEPT = 64  # Cached change sets per stage. After a worker loss, most workers request the same sets.
+# Larger parts cost more per byte, and one iteration of the event loop may send dozens.
+PART_BYTES = 131_072
+
+# The typical size of a row, including the address of its worker.
+_ROW_BYTES = 80
+
+# Cached change sets per stage. After a worker loss, most workers request the same sets.
+_CHANGES_KEPT = 64
+
 _STAGES_KEPT = 64
 _IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # Translates a TaskState to 0 or 1.
 
@@ -120,7 +126,8 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     stage = job.stages.get(request.stage)
     if stage is None:
         raise Refused(f"job {request.job} has no stage {request.stage}", job=request.job)
-    if not stage.was_complete:  # Some task has not produced output yet.
+    if not stage.was_complete:
+        # Some task has not produced output yet.
         raise Unavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
     if stage.version < request.version:
         raise Unavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")
@@ -139,7 +146,8 @@ def _encode(
             return column
         return array(column.typecode, [column[partition] for partition in partitions])
 
-    owner = selected_rows(stage.owner)  # The session of the worker that has each output.
+    # The session of the worker that has each output.
+    owner = selected_rows(stage.owner)
     if partitions is None:
         numbers = None
         owners = _live_owners(state, stage.outputs)

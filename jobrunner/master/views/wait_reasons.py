@@ -34,7 +34,10 @@ from jobrunner.support.system.clock import rfc3339
 
 IMPORTS = "its workers: they import its modules or fetch its files"
 NO_QUORUM = "a quorum of the masters: there is no leader"
-_SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
+
+# Attempts scanned per job to determine whether any is running.
+_SCANNED_MAX = 100
+
 _MESSAGE_CHARS_MAX = 200
 _COMMIT_TASK_DESCRIPTIONS = {
     TaskKind.SETUP: "setup of the output's staging directory",
@@ -81,7 +84,8 @@ def wait_reason(
         return WaitReason(IMPORTS, since_ms)
 
     shapes = state.assigned.shapes
-    is_elastic = all(capacity.reserved for _, capacity in shapes)  # Only elastic workers set `reserved`.
+    # Only elastic workers set `reserved`.
+    is_elastic = all(capacity.reserved for _, capacity in shapes)
     resource = ""
     for stage in job.open_stages():
         for resources in count_requests(job, stage, shapes):

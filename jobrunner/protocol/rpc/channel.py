@@ -27,13 +27,22 @@ PROTOCOL = 1  # Increment on changes that older peers cannot understand.
 Role = Literal["master", "bulk", "worker", "client"]
 ROLES: frozenset[str] = frozenset(("master", "bulk", "worker", "client"))
 
-DEADLINE_MS_MAX = 86_400_000  # One day. To wait longer, resend the request.
+# One day. To wait longer, resend the request.
+DEADLINE_MS_MAX = 86_400_000
+
 ID_MAX = (1 << 63) - 1
 FRAME_BYTES_MAX = 1 << 20  # The largest message between processes.
-PAGE_BYTES = FRAME_BYTES_MAX // 2  # The size limit for the items in one page of a long response.
-QUEUE_BYTES_MAX = 8 << 20  # Unsent bytes per connection before messages are dropped.
+
+# The size limit for the items in one page of a long response.
+PAGE_BYTES = FRAME_BYTES_MAX // 2
+
+# Unsent bytes per connection before messages are dropped.
+QUEUE_BYTES_MAX = 8 << 20
+
 CALLS_MAX = 4_096  # Outstanding calls per connection.
-OPENING_BYTES_MAX = 8_192  # Keeps the first byte of the length prefix 0, which distinguishes RPC from HTTP.
+
+# Keeps the first byte of the length prefix 0, which distinguishes RPC from HTTP.
+OPENING_BYTES_MAX = 8_192
 
 
 class OpeningFrame(msgspec.Struct, frozen=True):
@@ -117,7 +126,9 @@ Envelope = Request | Reply | Failure | Push
 _COALESCE_BYTES = 65_536
 _ENVELOPE_BYTES = 32  # Upper bound on the frame and envelope overhead of a body.
 _RESERVED_FIELDS = frozenset(("self", "message", "args", "fields", "with_traceback", "add_note", "exit_status"))
-_FAILURE_TEXT_MAX = 8_192  # Characters of the message to keep if an error does not fit in a frame.
+
+# Characters of the message to keep if an error does not fit in a frame.
+_FAILURE_TEXT_MAX = 8_192
 
 
 class BadFrame(Exception):
@@ -321,7 +332,8 @@ class Channel:
         kind = type(error).__name__
         try:
             data = self._failure_encoder.encode(Failure(request, kind, error.message, error.fields))
-        except (TypeError, ValueError, OverflowError, RecursionError):  # msgpack cannot encode one of the fields.
+        except (TypeError, ValueError, OverflowError, RecursionError):
+            # msgpack cannot encode one of the fields.
             data = b""
         if not data or len(data) + _ENVELOPE_BYTES > self.frame_bytes_max:
             text = error.message[:_FAILURE_TEXT_MAX].encode(errors="replace").decode()

@@ -38,11 +38,18 @@ from jobrunner.support.errors import Denied, NotLeader, Refused, Unavailable, Un
 from jobrunner.support.settings.structs import Settings
 
 _MISSED_BEACONS_MAX = 3  # Intervals without a frame after which a master is unresponsive.
-_RETRY_TIME_MIN_S = 0.25  # No retry starts with less than this time left.
-_QUICK_ATTEMPTS = 3  # Attempts without backoff: enough to follow a hint, a newer hint and a wrong hint.
+
+# No retry starts with less than this time left.
+_RETRY_TIME_MIN_S = 0.25
+
+# Attempts without backoff: enough to follow a hint, a newer hint and a wrong hint.
+_QUICK_ATTEMPTS = 3
+
 _RETRY = Backoff(first_s=0.005, max_s=0.2)
 _REDIAL = Backoff(first_s=0.02, max_s=1.0)
-_HINTED_MAX = 16  # Limit on addresses learned only from hints, in which a master names the leader.
+
+# Limit on addresses learned only from hints, in which a master names the leader.
+_HINTED_MAX = 16
 
 
 class _AttemptAbandoned(Exception):
@@ -182,7 +189,8 @@ class MasterClient:
             raise
         finally:
             del self._attempts[future]
-            search.sent |= connection.forget(call)  # True if an attempt was abandoned after it was sent.
+            # True if an attempt was abandoned after it was sent.
+            search.sent |= connection.forget(call)
 
     def _choose_master(self, search: _LeaderSearch) -> Connection | None:
         """Return the hinted master, else the leader if it is responsive, else the next master in round-robin order."""

@@ -41,8 +41,12 @@ from jobrunner.support.system.clock import Clock, SystemClock
 
 logger = logging.getLogger(__name__)
 
-_DIRECT_WRITE_BYTES = 16_384  # Limit for writes that bypass the writer task. They cannot fill the write buffer.
-_FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
+# Limit for writes that bypass the writer task. They cannot fill the write buffer.
+_DIRECT_WRITE_BYTES = 16_384
+
+# How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
+_FLUSH_S = 0.2
+
 # The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
 
@@ -324,7 +328,8 @@ class Connection:
     def _decoded(self, body: msgspec.Raw) -> msgspec.Struct:
         try:
             return self._handler.decode(self.role, bytes(body))
-        except Exception as error:  # Any decoding failure is attributed to the peer.
+        except Exception as error:
+            # Any decoding failure is attributed to the peer.
             raise BadFrame(f"cannot decode message: {type(error).__name__}: {error}") from None
 
     async def _write(self) -> None:
@@ -349,7 +354,8 @@ class Connection:
         A master sends log entries and responses just before it blocks on fsync, which would also delay the writer task.
         """
         if self._writer_wakeup is None or self._writer_wakeup.done():
-            return  # The writer is busy and will pick up the rest.
+            # The writer is busy and will pick up the rest.
+            return
         if self._has_written_in_iteration or self._channel.queue_bytes > _DIRECT_WRITE_BYTES or not self._is_idle():
             self._writer_wakeup.set_result(None)
         elif frame := self._channel.next_frame():
@@ -453,7 +459,8 @@ class Connection:
                 task.cancel()
         self._tasks.clear()
         self._wire.close(linger=linger)
-        if self._writer is not None:  # `run` was called, and so was `on_open`.
+        if self._writer is not None:
+            # `run` was called, and so was `on_open`.
             self._loop.call_soon(self._run_callback, "on_close", self._handler.on_close, self)
 
     def _run_callback(self, name: str, callback: Callable[..., object], *arguments: object) -> None:
@@ -469,5 +476,6 @@ def _limit_unacknowledged(transport: asyncio.BaseTransport, timeout_ms: int) -> 
     """Make the kernel drop connections to unreachable hosts instead of retransmitting for 15 minutes."""
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
-        with contextlib.suppress(OSError):  # Already closed; the reader will detect that.
+        # Already closed; the reader will detect that.
+        with contextlib.suppress(OSError):
             portability.limit_unacknowledged(sock, timeout_ms)

@@ -151,13 +151,15 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     host, port = split_address(address)
     try:
         reader, writer = await open_stream(host, port, session.context)
-    except (OSError, ValueError, OverflowError) as error:  # The last two mean an invalid name or port.
+    except (OSError, ValueError, OverflowError) as error:
+        # The last two mean an invalid name or port.
         text = f"{address} cannot be reached: {_describe_error(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
 
     wire = Wire(reader, writer)
     hint = ""
-    if session.context is None and claims_of(session.cluster_token):  # It is a user's personal token.
+    if session.context is None and claims_of(session.cluster_token):
+        # It is a user's personal token.
         hint = f"; if it uses TLS, {_TLS_ADVICE}"
 
     with _closed_on_error(wire, address, hint=hint):

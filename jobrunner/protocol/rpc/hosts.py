@@ -15,7 +15,9 @@ from ssl import SSLContext
 
 from jobrunner.protocol.rpc.address import ip_of
 
-_CACHE_S = 10.0  # How long a DNS result is cached, so that a retry can use a result that arrived after the timeout.
+# How long a DNS result is cached, so that a retry can use a result that arrived after the timeout.
+_CACHE_S = 10.0
+
 _NEXT_ADDRESS_S = 0.25  # Delay before trying the next address, as in RFC 8305.
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -43,14 +45,17 @@ class _Lookup:
             self.addresses.set_result(list(dict.fromkeys(addresses)))
 
 
-_lookups: dict[str, _Lookup] = {}  # Keyed by host name. Adding a lookup removes the expired lookups.
+# Keyed by host name. Adding a lookup removes the expired lookups.
+_lookups: dict[str, _Lookup] = {}
+
 _lock = threading.Lock()
 
 
 def _reset_after_fork() -> None:
     global _lock
     _lock = threading.Lock()
-    _lookups.clear()  # The lookups' threads do not exist in the child.
+    # The lookups' threads do not exist in the child.
+    _lookups.clear()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)

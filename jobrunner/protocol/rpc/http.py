@@ -83,7 +83,8 @@ def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: I
 
     app = web.Application(middlewares=[authorize])
     app.add_routes(routes)
-    for path in value_paths:  # The paths at which the server offers plain bytes, such as blobs.
+    # The paths at which the server offers plain bytes, such as blobs.
+    for path in value_paths:
         pattern = path
         if path.endswith("/"):
             pattern += "{name}"

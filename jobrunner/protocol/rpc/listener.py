@@ -24,9 +24,15 @@ _BACKLOG = 1024  # Hundreds of workers may connect at once to a restarted master
 _ACCEPTS_MAX = 64  # Per event loop iteration, so that open connections are not starved.
 _PAUSE_S = 0.1  # Delay before accepting again when file descriptors are exhausted.
 _WARNING_INTERVAL_S = 60.0
-_PENDING_DIVISOR = 8  # Pending connections may use one eighth of all file descriptors.
+
+# Pending connections may use one eighth of all file descriptors.
+_PENDING_DIVISOR = 8
+
 _PENDING_MAX = 4_096
-_CLIENTS_DIVISOR = 2  # Clients may use half of all file descriptors.
+
+# Clients may use half of all file descriptors.
+_CLIENTS_DIVISOR = 2
+
 _FALLBACK_LIMIT = 65_536  # Used if the system has no limit.
 _NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 

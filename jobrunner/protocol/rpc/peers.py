@@ -71,7 +71,8 @@ class PeerLinks:
             listen_address=address,
             decode=_refuse,
             settings=settings,
-            timeout_s=settings.probe_timeout_s,  # A suspended peer accepts connections but never responds.
+            # A suspended peer accepts connections but never responds.
+            timeout_s=settings.probe_timeout_s,
         )
         self._on_unreachable = on_unreachable
         self._on_lost = on_lost

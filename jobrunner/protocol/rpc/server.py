@@ -57,9 +57,14 @@ logger = logging.getLogger(__name__)
 ReadValue = Callable[[str], Awaitable[bytes | None]]
 RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 
-_WORKER_FRAMES_PER_TURN = 32  # Keeps a burst from thousands of workers from delaying other masters' messages.
+# Keeps a burst from thousands of workers from delaying other masters' messages.
+_WORKER_FRAMES_PER_TURN = 32
+
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
-_REFUSED_MAX = 100  # The number of rejections to remember, so that repeats are not logged.
+
+# The number of rejections to remember, so that repeats are not logged.
+_REFUSED_MAX = 100
+
 _RECHECK_S = 1.0  # Interval between checks that a connection's personal token is still valid.
 _HEX = frozenset("0123456789abcdef")
 
@@ -241,7 +246,8 @@ class RpcServer:
             wire.close(linger=True)
             return
 
-        if self._listener is None:  # The server is stopping.
+        if self._listener is None:
+            # The server is stopping.
             wire.close()
             return
         self._listener.authenticated(protocol)

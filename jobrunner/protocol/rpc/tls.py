@@ -13,7 +13,8 @@ import msgspec
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import ClusterSection
 
-if TYPE_CHECKING:  # Importing ssl is slow, and most single-machine clusters do not need it.
+# Importing ssl is slow, and most single-machine clusters do not need it.
+if TYPE_CHECKING:
     import ssl
 
 

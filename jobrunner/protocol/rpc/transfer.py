@@ -33,7 +33,10 @@ PATH = "/large-blobs"  # The path of the masters' stream for these transfers.
 STALL_S = 30.0  # Timeout for one chunk.
 
 _CHUNK_BYTES = 1 << 19
-_SYNC_BYTES = 16 << 20  # Sync after this many bytes, because many dirty pages can delay the sync of the master's log.
+
+# Sync after this many bytes, because many dirty pages can delay the sync of the master's log.
+_SYNC_BYTES = 16 << 20
+
 _REASON_BYTES_MAX = 4_096
 
 ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a body, given the chunk's size.
@@ -141,7 +144,8 @@ async def send_file(wire: Wire, path: str, *, compresses: bool) -> None:
         try:
             wire.send(msgspec.msgpack.encode(OpeningResponse(HTTPStatus.OK, os.fstat(file.fileno()).st_size)))
             await _send_chunks(wire, file, compresses=compresses)
-        except OSError:  # The client detects the short body.
+        except OSError:
+            # The client detects the short body.
             wire.close()
 
 
@@ -166,7 +170,8 @@ async def download(
                     read = partial(_read_compressed, wire)
                 return await receive(read, answer.size, blob.hash, path, is_durable=is_durable)
         except (Unavailable, Refused, CorruptData) as error:
-            if number == 0 or not isinstance(failure, Unavailable):  # Prefer Unavailable, which callers retry.
+            # Prefer Unavailable, which callers retry.
+            if number == 0 or not isinstance(failure, Unavailable):
                 failure = error
     raise failure
 

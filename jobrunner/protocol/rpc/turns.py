@@ -8,7 +8,8 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-_BURST_ITEMS = 100  # Items visited at the start of a round. The rest are spread over the interval.
+# Items visited at the start of a round. The rest are spread over the interval.
+_BURST_ITEMS = 100
 
 
 class RoundRobin(Generic[T]):

@@ -5,5 +5,6 @@ Every byte of a job is checksummed several times. ISA-L computes the same checks
 
 try:
     from isal.isal_zlib import crc32 as crc32
-except ImportError:  # No wheel is available for this platform.
+except ImportError:
+    # No wheel is available for this platform.
     from zlib import crc32 as crc32

@@ -13,5 +13,6 @@ def is_missing(value: object) -> bool:
     """Return whether a value is pandas' NA or NaT, or numpy's NaT. A NaN is a number, and is not missing."""
     name = type(value).__name__
     if name in _NUMPY_TYPES:
-        return bool(value != value)  # Only NaT is unequal to itself.
+        # Only NaT is unequal to itself.
+        return bool(value != value)
     return name in _PANDAS_TYPES

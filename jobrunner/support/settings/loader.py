@@ -81,7 +81,8 @@ def read_settings(path: Path) -> Settings:
     return parse_settings(_read_text(path), str(path))
 
 
-@lru_cache(maxsize=8)  # Callers read the file repeatedly. Daemons forked from this process inherit the cache.
+# Callers read the file repeatedly. Daemons forked from this process inherit the cache.
+@lru_cache(maxsize=8)
 def parse_settings(text: str, source: str) -> Settings:
     """Like `read_settings`, for the text of a file. `source` names the text in errors."""
     settings = unedited_settings(text)

@@ -27,11 +27,14 @@ from typing import Any
 ColumnType = Any  # A JSON value, as above.
 
 
-SCALE = 18  # Default decimal scale, as in Spark. It leaves 20 digits before the point.
+# Default decimal scale, as in Spark. It leaves 20 digits before the point.
+SCALE = 18
 
-NO_PAIRS = '["null","null"]'  # The schema of an empty part, whose task cannot tell if the job yields pairs or rows.
+# The schema of an empty part, whose task cannot tell if the job yields pairs or rows.
+NO_PAIRS = '["null","null"]'
 
-WHOLE_ROW = "\n"  # In JSON Lines output, the name of the column with each row's JSON, without its partition columns.
+# In JSON Lines output, the name of the column with each row's JSON, without its partition columns.
+WHOLE_ROW = "\n"
 
 DEPTH_MAX = 128  # Maximum nesting depth of a type.
 
@@ -237,7 +240,8 @@ def _merge_scalars(left: str, right: str) -> str | None:
     if both_types <= set(_INTEGERS):
         return "bigint"
     if "float" in both_types and both_types & set(_INTEGERS):
-        return "float"  # The writer rejects ints that a float cannot represent.
+        # The writer rejects ints that a float cannot represent.
+        return "float"
     scales = [scale for scale in map(decimal_scale, (left, right)) if scale is not None]
     if len(scales) == 1 and both_types & set(_INTEGERS):
         return f"decimal {scales[0]}"

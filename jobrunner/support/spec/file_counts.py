@@ -4,22 +4,32 @@ from collections.abc import Iterator, Mapping
 
 from jobrunner.support.spec.notes import CallCounts, must_fail_job
 
-TASK_FILES_MAX = 3  # The number of files that get their own count, in a task and in a whole job.
+# The number of files that get their own count, in a task and in a whole job.
+TASK_FILES_MAX = 3
+
 JOB_FILES_MAX = 20
 _FILES_SHOWN_MAX = 3
 
 # Names of counters.
 UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
-UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
+
+# The bad records that cannot be parsed, and so are not in "input.records".
+UNREADABLE = "input.unreadable_records"
+
 BAD_RECORDS_KEPT = "input.bad_records_kept"
-FILTERED = "join.filtered_rows"  # Rows dropped before a join, because the other side lacks their keys.
+
+# Rows dropped before a join, because the other side lacks their keys.
+FILTERED = "join.filtered_rows"
+
 ROWS_TO_WRITE = "output.rows_to_write"  # Counted only if the output requires a minimum of rows (`min_rows`).
 # Only a merge into a table sets the following counters, which the run report reads.
 INSERTED = "output.inserted"
 UPDATED = "output.updated"
 DELETED = "output.deleted"
-MERGED = "output.merged"  # The number of keys in the new rows. It marks a merge even if no row was changed.
+
+# The number of keys in the new rows. It marks a merge even if no row was changed.
+MERGED = "output.merged"
 
 
 def count_file(by_file: dict[str, int], file: str, count: int, *, files_max: int = TASK_FILES_MAX) -> None:
@@ -53,7 +63,8 @@ def too_many_failures(function: str, counts: CallCounts, max_error_rate: float |
     """Return an error message if these calls fail the job, else ""."""
     if not must_fail_job(counts, max_error_rate):
         return ""
-    if must_fail_job(counts, None):  # All calls have failed.
+    if must_fail_job(counts, None):
+        # All calls have failed.
         return f"no call succeeded: {describe_calls(function, counts)}"
     return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
 

@@ -9,14 +9,21 @@ from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
-TEXT_CHARS_MAX = 200  # Length limit for import warnings, and for the reasons of reruns and failed calls.
-FUNCTIONS_MAX = 32  # An attempt reports the time of at most this many user functions.
+# Length limit for import warnings, and for the reasons of reruns and failed calls.
+TEXT_CHARS_MAX = 200
+
+# An attempt reports the time of at most this many user functions.
+FUNCTIONS_MAX = 32
+
 FUNCTION_CHARS_MAX = 100
 INSTALL_PHASE = "install"
-_COUNT_MAX = 1 << 62  # Sums are clamped to this, so that they always fit in a snapshot.
+
+# Sums are clamped to this, so that they always fit in a snapshot.
+_COUNT_MAX = 1 << 62
 
 
-FALLBACK_ROLE = "fallback"  # The role of a built-in step for the time that it spends on single values in Python.
+# The role of a built-in step for the time that it spends on single values in Python.
+FALLBACK_ROLE = "fallback"
 
 
 class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):

@@ -17,14 +17,21 @@ from typing import Any
 
 from jobrunner.support.errors import SpecError
 
-MISSING: Any = ...  # Stands for "no default", and is readable in the signature that `help` shows.
+# Stands for "no default", and is readable in the signature that `help` shows.
+MISSING: Any = ...
 
 # A parameter is text, except that a Python bool remains a bool, because the string "False" is truthy.
 Params = dict[str, str | bool]
 
-_REPORTED_PARAMS_MAX = 200  # For each task, because its report must fit in one message.
-_REPORTED_UNSET_MAX = 20  # For each task. Unset names are used only for spelling suggestions.
-_NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
+# For each task, because its report must fit in one message.
+_REPORTED_PARAMS_MAX = 200
+
+# For each task. Unset names are used only for spelling suggestions.
+_REPORTED_UNSET_MAX = 20
+
+# Longer names are not reported.
+_NAME = re.compile(r"[\w-]{1,100}")
+
 _LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
 _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 
@@ -32,9 +39,15 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # depends on all of them, because a process that is reused can remember a value from an earlier task.
 names_read: set[str] = set()
 # Special entries of `names_read`.
-ALL = "*"  # A task may have read any parameter.
-TASK_NUMBER = "#"  # A task has read its own number.
-TASK_COUNT = "##"  # A task has read the number of tasks.
+# A task may have read any parameter.
+ALL = "*"
+
+# A task has read its own number.
+TASK_NUMBER = "#"
+
+# A task has read the number of tasks.
+TASK_COUNT = "##"
+
 _NAMES_READ_MAX = 2_000
 
 # The parameters whose default this process has read outside a task, each with the file and line of the call.
@@ -184,7 +197,8 @@ def _parse_collection(name: str, text: str, default: Any) -> Any:
 
     try:
         return value_type(items)
-    except TypeError as error:  # A set cannot hold lists.
+    except TypeError as error:
+        # A set cannot hold lists.
         raise _invalid_value_error(name, text, f"a {value_type.__name__}: {error}") from error
 
 

@@ -12,9 +12,14 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import InputSection, OutputSection, ShuffleSection
 from jobrunner.support.spec.job_key import JobKey
 
-FileMode = Literal["error", "overwrite", "overwrite_all"]  # Only "overwrite_all" may drop partitions.
+# Only "overwrite_all" may drop partitions.
+FileMode = Literal["error", "overwrite", "overwrite_all"]
+
 BadRecordPolicy = Literal["fail", "skip", "keep"]
-OnChanged = Literal["fail", "skip"]  # For a file or table that has changed since an incremental source loaded it.
+
+# For a file or table that has changed since an incremental source loaded it.
+OnChanged = Literal["fail", "skip"]
+
 # An input or output format (see `jobrunner.data.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
 PlannedFormat = Any
@@ -224,7 +229,8 @@ class OutputPlan(PlanValue, frozen=True):
     new_files: NewFiles | None = None  # Set if the job has an incremental source.
 
 
-FETCH_BYTES_MAX = 48 << 20  # The map output that a reducer holds in memory while it fetches.
+# The map output that a reducer holds in memory while it fetches.
+FETCH_BYTES_MAX = 48 << 20
 
 
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):

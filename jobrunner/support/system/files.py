@@ -71,7 +71,10 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 TEMPORARY = ".tmp"
-_DESCRIPTOR_RETRY_S = 0.02  # Retry interval while file descriptors are exhausted.
+
+# Retry interval while file descriptors are exhausted.
+_DESCRIPTOR_RETRY_S = 0.02
+
 _TRIES_PER_WARNING = 250
 
 

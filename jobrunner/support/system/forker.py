@@ -83,7 +83,9 @@ def _fork(main: Callable[[], None], to_close: Iterable[Connection | socket.socke
         portability.adopt_orphans()
         for connection in to_close:
             connection.close()
-        with contextlib.suppress(EOFError, ConnectionError):  # The other end has exited.
+
+        # The other end has exited.
+        with contextlib.suppress(EOFError, ConnectionError):
             main()
     except BaseException:
         traceback.print_exc()

@@ -14,14 +14,19 @@ from jobrunner.support.system.gc_pause import gc_paused
 __all__ = ["LazyModule", "fast_imports", "pa", "pc"]
 
 _BLAS_SPIN = "OPENBLAS_THREAD_TIMEOUT"
-_BLAS_SPIN_LOG2_CYCLES = "22"  # About a millisecond. By default, each new thread spins for a tenth of a second.
-_PROMOTED_OBJECTS_MIN = 2_000  # If an import creates more objects, they go straight to the oldest GC generation.
+
+# About a millisecond. By default, each new thread spins for a tenth of a second.
+_BLAS_SPIN_LOG2_CYCLES = "22"
+
+# If an import creates more objects, they go straight to the oldest GC generation.
+_PROMOTED_OBJECTS_MIN = 2_000
 
 
 @contextmanager
 def fast_imports() -> Iterator[None]:
     """Import modules in the user's process without garbage collections, and without NumPy's idle threads spinning."""
-    is_only_thread = threading.active_count() == 1  # Changing the environment is not thread-safe.
+    # Changing the environment is not thread-safe.
+    is_only_thread = threading.active_count() == 1
     shortens_spin = is_only_thread and "numpy" not in sys.modules and _BLAS_SPIN not in os.environ
     if shortens_spin:
         os.putenv(_BLAS_SPIN, _BLAS_SPIN_LOG2_CYCLES)
@@ -45,7 +50,8 @@ class LazyModule:
         self._module_name = name
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):  # Introspection must not trigger the import.
+        # Introspection must not trigger the import.
+        if name.startswith("__"):
             raise AttributeError(name)
         with fast_imports():
             value = vars(self)[name] = getattr(importlib.import_module(self._module_name), name)
@@ -57,4 +63,5 @@ if TYPE_CHECKING:
     import pyarrow.compute as pc
 else:
     pa = LazyModule("pyarrow")
-    pc = LazyModule("pyarrow.compute")  # As slow to import as pyarrow, and many plans need only schemas.
+    # As slow to import as pyarrow, and many plans need only schemas.
+    pc = LazyModule("pyarrow.compute")

@@ -47,8 +47,12 @@ if not LINUX:
 
 CAN_FORK_USER_CODE = LINUX
 REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
-KERNEL_DIRECTORIES = ("/proc/", "/sys/") if LINUX else ()  # Their files describe processes and devices.
-MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in fstab format. May be empty.
+
+# Their files describe processes and devices.
+KERNEL_DIRECTORIES = ("/proc/", "/sys/") if LINUX else ()
+
+# The mount table, in fstab format. May be empty.
+MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)
 
 _CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
@@ -57,12 +61,16 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
-_HEAP_LARGEST_BYTES = 32 << 20  # Larger allocations use mmap. This is the highest threshold that glibc allows.
+
+# Larger allocations use mmap. This is the highest threshold that glibc allows.
+_HEAP_LARGEST_BYTES = 32 << 20
+
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
 _CHILD_POLL_S = 0.01
 
-_watchdogs: dict[int, int] = {}  # The watchdog pipe, by owning pid, since each fork needs its own.
+# The watchdog pipe, by owning pid, since each fork needs its own.
+_watchdogs: dict[int, int] = {}
 
 
 @cache
@@ -105,7 +113,8 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
 
 def restart_process(main: Callable[[], None]) -> None:
     """Exec a fresh interpreter with the same sys.path, and run `main` in it as `start_process` does."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Unlike a handler, SIG_IGN survives exec.
+    # Unlike a handler, SIG_IGN survives exec.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.execve(sys.executable, _python_command(main), environment_with_hash_seed())
 
 
@@ -120,7 +129,8 @@ def can_fork(*, known_threads: Container[int | None] | None = None) -> bool:
         return False
     names = {}
     for thread in os.listdir("/proc/self/task"):
-        with contextlib.suppress(OSError):  # The thread has just exited.
+        # The thread has just exited.
+        with contextlib.suppress(OSError):
             names[int(thread)] = Path(f"/proc/self/task/{thread}/comm").read_bytes()
 
     names = {id: name for id, name in names.items() if name != b"jemalloc_bg_thd\n"}
@@ -379,7 +389,8 @@ def group_alive(group: int) -> bool:
         os.killpg(group, 0)
     except ProcessLookupError:
         return False
-    except PermissionError:  # macOS raises it for a group of only zombies.
+    except PermissionError:
+        # macOS raises it for a group of only zombies.
         pass
     for pids in _children_by_parent().values():
         for pid in pids:
@@ -416,7 +427,8 @@ def recent_children(pid: int) -> list[int]:
     pids: list[int] = []
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):
-            with contextlib.suppress(OSError, ValueError):  # The thread has just exited.
+            # The thread has just exited.
+            with contextlib.suppress(OSError, ValueError):
                 with open(f"/proc/{pid}/task/{thread}/children", "rb") as file:
                     pids += map(int, file.read().split())
     return pids
@@ -553,7 +565,8 @@ def cpu_count() -> int:
 def is_zen_4() -> bool:
     """Return whether the CPU is AMD's Zen 4, the only one of its family with AVX-512. False in the fallback."""
     with contextlib.suppress(OSError), open(_CPUS, errors="replace") as file:
-        lines = takewhile(str.strip, file)  # Read only the first CPU's entry.
+        # Read only the first CPU's entry.
+        lines = takewhile(str.strip, file)
         fields = {name.strip(): value.split() for name, _, value in (line.partition(":") for line in lines)}
         is_family = (fields.get("vendor_id"), fields.get("cpu family")) == (["AuthenticAMD"], ["25"])
         return is_family and "avx512f" in fields.get("flags", ())
@@ -582,7 +595,8 @@ def _cgroups(controller: str) -> list[Path]:
     with contextlib.suppress(OSError):
         for line in _OWN_CGROUPS.read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            if not controllers:  # Version 2 has a single hierarchy.
+            # Version 2 has a single hierarchy.
+            if not controllers:
                 root = _CGROUPS
             elif controller in controllers.split(","):
                 root = _CGROUPS / controller

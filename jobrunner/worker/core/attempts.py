@@ -43,7 +43,10 @@ from jobrunner.worker.core.slots import (
 )
 
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
-_TICK_GAP_S_MAX = 1.0  # A longer gap means that this process was suspended, and does not count toward timeouts.
+
+# A longer gap means that this process was suspended, and does not count toward timeouts.
+_TICK_GAP_S_MAX = 1.0
+
 _COMMIT_SLOTS_MAX = 2
 _FAILED_TASKS_MAX = 10_000  # The latest failed tasks whose GPUs are remembered.
 USER_KINDS = frozenset({TaskKind.MAP, TaskKind.REDUCE})
@@ -137,7 +140,8 @@ class AttemptTable:
         for report, verdict in zip(reports, verdicts, strict=True):
             attempt = self._attempts.get(report.token)
             if attempt is None or attempt.phase is not AttemptPhase.ENDED:
-                continue  # The job has since been forgotten.
+                # The job has since been forgotten.
+                continue
             self._drop(report.token)
             if verdict in (worker_protocol.Verdict.ACCEPTED, worker_protocol.Verdict.WON):
                 actions.append(KeepResult(report, verdict))
@@ -187,7 +191,8 @@ class AttemptTable:
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
         if any(slot.owner == owner for slot in slots):
             return []
-        free = self.slots_max - sum(slot.width for slot in slots)  # A process counts as `width` slots.
+        # A process counts as `width` slots.
+        free = self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner, AttemptSize()) for _ in range(min(count, free))]
 
     def kill_idle_slots(self, owner: JobId) -> list[Action]:
@@ -230,7 +235,8 @@ class AttemptTable:
             slot.vacate()
             has_failed = isinstance(report, worker_protocol.AttemptFailure)
             if slot.is_dying:
-                slot.end = None  # The attempt finished just before its slot was killed.
+                # The attempt finished just before its slot was killed.
+                slot.end = None
             elif needs_new_process or has_failed or slot.attempt_count >= self.slot_attempts_max:
                 actions.append(self._kill(attempt.slot, "the next attempt needs a fresh process"))
         attempt.run_us = run_us

@@ -137,7 +137,8 @@ def choose_slot(
 
 def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> SlotChoice:
     """Choose the idle slots to evict so that a waiting attempt can resume in its existing process."""
-    no_job = JobId("")  # Matches no slot's owner, so no idle slot is reused.
+    # Matches no slot's owner, so no idle slot is reused.
+    no_job = JobId("")
     return choose_slot(slots, no_job, AttemptSize(width), slots_max=slots_max, gpus=())
 
 

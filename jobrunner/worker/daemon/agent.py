@@ -94,12 +94,25 @@ from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_messa
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.1
-_COMMIT_TIMEOUT_S = 600.0  # Minimum timeout of commit tasks, since attempt.timeout_ms is meant for user code.
-_RETRY_S = 0.5  # Delay between retries of fetching an attempt's artifacts: its plan, code and input locations.
-_EXIT_WAIT_S = 30.0  # How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
-_REFUSALS_MAX = 60  # Maximum rejected fetches. Fetches that raise Unavailable are limited by time instead.
-_EARLY_INSTRUCTIONS_MAX = 64  # Buffered until the session starts. The leader resends any that are dropped.
-_FINAL_TASK_KINDS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code runs after these.
+
+# Minimum timeout of commit tasks, since attempt.timeout_ms is meant for user code.
+_COMMIT_TIMEOUT_S = 600.0
+
+# Delay between retries of fetching an attempt's artifacts: its plan, code and input locations.
+_RETRY_S = 0.5
+
+# How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
+_EXIT_WAIT_S = 30.0
+
+# Maximum rejected fetches. Fetches that raise Unavailable are limited by time instead.
+_REFUSALS_MAX = 60
+
+# Buffered until the session starts. The leader resends any that are dropped.
+_EARLY_INSTRUCTIONS_MAX = 64
+
+# No user code runs after these.
+_FINAL_TASK_KINDS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)
+
 _IDLE_JOBS_MAX = 4  # Maximum number of idle jobs that may keep their processes.
 
 
@@ -337,7 +350,8 @@ class Agent:
     def _on_push(self, connection: Connection, message: msgspec.Struct) -> None:
         if isinstance(message, LeaderChanged):
             self._masters.set_leader(message.epoch, message.address, message.beacon_ms, source=connection)
-            if message.address and self._core.leader(message.epoch):  # Records the epoch. True if it is new.
+            # Records the epoch. True if it is new.
+            if message.address and self._core.leader(message.epoch):
                 self._session.send_heartbeat()
         elif isinstance(message, MasterList):
             self._masters.set_masters(message.index, [master.address for master in message.masters])
@@ -377,7 +391,8 @@ class Agent:
         """
         self._actions += new_actions
         if len(self._actions) > len(new_actions):
-            return  # Reentrant call: the outer call performs them.
+            # Reentrant call: the outer call performs them.
+            return
         try:
             while self._actions:
                 self._perform(self._actions[0])
@@ -608,8 +623,10 @@ class Agent:
     def _on_input_missing(self, slot: int, request: ipc.InputStalled | ipc.InputWanted) -> None:
         start = self._core.running_on(slot)
         if start is None or start.token != request.token:
-            return  # The attempt has been stopped.
-        if isinstance(request, ipc.InputStalled):  # The slot only asks which map outputs have moved.
+            # The attempt has been stopped.
+            return
+        if isinstance(request, ipc.InputStalled):
+            # The slot only asks which map outputs have moved.
             self._pool.respond(slot, self._input_waits.moved(start.attempt.job, request))
             return
         if request.lost:
@@ -681,11 +698,14 @@ class Agent:
             self._spawn(self._download_for_replay(BlobId(plan.job, plan.listing.whole)))
         if large_blobs or plan.listing is not None:
             self._jobs_with_replay_blobs.add(plan.job)
-        with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
+
+        # Replay will be unavailable, but the job continues.
+        with contextlib.suppress(OSError):
             keep_for_replay(self.config.cluster_dir, plan.job, plan=plan_file, code=code_file, large_blobs=large_blobs)
 
     async def _download_for_replay(self, blob: BlobId) -> None:
-        with contextlib.suppress(OSError, JobrunnerError):  # Replay will be unavailable, but the job continues.
+        # Replay will be unavailable, but the job continues.
+        with contextlib.suppress(OSError, JobrunnerError):
             await self._artifacts.download(blob, replay_file(self.config.cluster_dir, blob.job, blob.hash))
 
     async def _prune_replay_blobs(self, job: JobId) -> None:

@@ -44,8 +44,11 @@ from jobrunner.worker.directory import Directory, blob_file, encode_outputs, spl
 T = TypeVar("T")
 Key = TypeVar("Key")
 
-_FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
-_DOWNLOADS_MAX = 4  # Maximum concurrent downloads of large blobs. A separate limit keeps them from delaying plans.
+# Maximum concurrent fetches. Each uses its own connection.
+_FETCHES_MAX = 8
+
+# Maximum concurrent downloads of large blobs. A separate limit keeps them from delaying plans.
+_DOWNLOADS_MAX = 4
 
 
 class _OutputLocations(msgspec.Struct, frozen=True):
@@ -271,7 +274,8 @@ class ArtifactCache:
             cache[key] = await fetch()
             return cache[key]
         finally:
-            if self._fetching.get(key) is asyncio.current_task():  # Otherwise it was cancelled and removed.
+            # Otherwise it was cancelled and removed.
+            if self._fetching.get(key) is asyncio.current_task():
                 del self._fetching[key]
 
 
@@ -294,7 +298,8 @@ async def update_locations(masters: MasterClient, reader: MapOutputsReader, vers
         else:
             try:
                 part = await follower.call(msgspec.structs.replace(request, stale=True), timeout_s)
-            except JobrunnerError:  # It may be down or behind.
+            except JobrunnerError:
+                # It may be down or behind.
                 follower = None
                 continue
         assert isinstance(part, MapOutputsPart), part

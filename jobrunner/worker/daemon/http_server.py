@@ -80,7 +80,8 @@ def _read_log(cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: s
     if chunk is None or not chunk.total:
         try:
             return store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX) or chunk
-        except Exception as error:  # Each storage library raises its own exception types.
+        except Exception as error:
+            # Each storage library raises its own exception types.
             logger.warning("%s: cannot read its log from the store: %s", attempt, error)
     return chunk
 

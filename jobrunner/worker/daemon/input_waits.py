@@ -44,11 +44,13 @@ class InputWaits:
 
     def __init__(
         self,
-        core: AttemptTable,  # The state machine of the worker's attempts and slots.
+        # The state machine of the worker's attempts and slots.
+        core: AttemptTable,
         artifacts: ArtifactCache,
         *,
         perform: Callable[[list[Action]], None],  # Executes the actions that `core` returns.
-        may_retry: Callable[[float], bool],  # Whether to retry a request that has been failing since this time.
+        # Whether to retry a request that has been failing since this time.
+        may_retry: Callable[[float], bool],
     ) -> None:
         self._may_retry = may_retry
         self._core = core

@@ -48,12 +48,18 @@ from jobrunner.worker.resources import process_tree_bytes
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
-_UNAVAILABLE_S_MAX = 600.0  # How long a request that raises Unavailable is retried while there is a leader.
+
+# How long a request that raises Unavailable is retried while there is a leader.
+_UNAVAILABLE_S_MAX = 600.0
+
 _CLEAN_UP_POLL_S = 1.0
 _DRAIN_POLL_S = 0.05  # Doubles up to the heartbeat interval.
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
-_REPORT_BYTES_MAX = 786_432  # A report becomes one log entry, so this is ConsensusSettings.bulk_bytes_max.
+
+# A report becomes one log entry, so this is ConsensusSettings.bulk_bytes_max.
+_REPORT_BYTES_MAX = 786_432
+
 _ENVELOPE_BYTES = 2_048  # Overhead for a single report in a frame or log entry.
 _Reply = TypeVar("_Reply", bound=msgspec.Struct)
 _Item = TypeVar("_Item", worker_protocol.Ended, worker_protocol.BlockOffer, AttemptId)
@@ -246,7 +252,8 @@ class MasterSession:
             await self._call(worker_protocol.ReportLostOutput(self._core.session, reader, lost, kind), Ack)
             self._pending_loss_reports.popleft()
         reports = self._prefix_that_fits([self._masked(ended) for ended in self._core.reports(_REPORT_COUNT_MAX)])
-        if len(reports) == 1:  # A single report may exceed the limit.
+        # A single report may exceed the limit.
+        if len(reports) == 1:
             reports = [self._fail_if_too_large(reports[0])]
         if reports:
             if any(isinstance(report, worker_protocol.AttemptFailure) for report in reports):
@@ -278,7 +285,8 @@ class MasterSession:
     async def leave(self) -> None:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
         if self._core.session and (self._core.has_unfinished or self._is_drained):
-            with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
+            # The masters may be shutting down too.
+            with contextlib.suppress(JobrunnerError):
                 request = worker_protocol.LeaveCluster(self._core.session)
                 await self._masters.call(request, deadline_s=self._leave_timeout_s)
 
@@ -287,7 +295,8 @@ class MasterSession:
         while True:
             try:
                 status = await self._masters.call(GetJob(plan.job))
-            except UnknownJob:  # The job finished long ago.
+            except UnknownJob:
+                # The job finished long ago.
                 break
             except (Unavailable, Refused) as error:
                 logger.warning("%s: its staging directory may be left behind: %s", plan.job, error)

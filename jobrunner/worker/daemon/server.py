@@ -77,7 +77,8 @@ def make_server(
     *,
     identity: str,
     blocks: Path,  # The directory of the block files (map output).
-    finished: str,  # The directory of the task output that is kept for resuming jobs.
+    # The directory of the task output that is kept for resuming jobs.
+    finished: str,
     masters: Callable[[], MasterClient],
 ) -> RpcServer:
     """Create the agent's server without starting it."""

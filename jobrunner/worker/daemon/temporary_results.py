@@ -24,7 +24,8 @@ async def sweep_results(masters: MasterClient, cluster_id: str, settings: Settin
         try:
             with StorageOptions(settings.storage).applied():
                 await _delete_expired(masters, cluster_id, section)
-        except Exception as error:  # Each storage library raises its own exception types.
+        except Exception as error:
+            # Each storage library raises its own exception types.
             logger.warning("output.temporary_url: cannot delete expired results: %s", shown_url(str(error)))
 
 

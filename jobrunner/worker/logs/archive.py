@@ -26,9 +26,14 @@ from jobrunner.worker.logs.capture import STREAMS, log_directory
 logger = logging.getLogger(__name__)
 
 _THREADS = 2
-_PENDING_UPLOADS_MAX = 1_000  # Further logs are skipped.
+
+# Further logs are skipped.
+_PENDING_UPLOADS_MAX = 1_000
+
 _RETRY_DELAYS_S = (0.2, 1.0)
-_SCHEMES_WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # Other stores need no parent directories to be created.
+
+# Other stores need no parent directories to be created.
+_SCHEMES_WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")
 
 
 class LogArchive:

@@ -75,7 +75,8 @@ class AttemptLog:
         self.stderr = StreamLog(cluster_dir, os.path.join(directory, "stderr"), bytes_max, self.tail)
 
     def tail_only(self) -> "AttemptLog":
-        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0)  # Its streams write no files.
+        # Its streams write no files.
+        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0)
 
     def traceback(self, text: str) -> None:
         """Write the user's traceback next to the stream files. Raises OSError."""

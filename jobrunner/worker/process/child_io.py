@@ -56,7 +56,8 @@ class ChildLink(Generic[_T]):
 
     def finish(self) -> None:
         """Half-close the socket. The peer reads the pending data, then EOF, and may still respond."""
-        with contextlib.suppress(OSError):  # Either end may be closed already.
+        # Either end may be closed already.
+        with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
@@ -98,7 +99,8 @@ class ChildLink(Generic[_T]):
             except (BlockingIOError, InterruptedError):
                 self._loop.add_writer(self._socket.fileno(), self._write)
                 return
-            except OSError:  # The peer is gone, which the next read will detect.
+            except OSError:
+                # The peer is gone, which the next read will detect.
                 sent = len(data)  # Drop the message.
             _close(fds)
             if sent < len(data):

@@ -30,8 +30,12 @@ from jobrunner.support.spec.plan_values import InputFile, is_external
 
 _PROGRESS_S = 5.0
 _ACCESS_VALID_S = 5.0
-_HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
-_access_valid_until: dict[str, float] = {}  # By job, until when the access check of its setup task is valid.
+
+# Another worker may run as another user.
+_HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)
+
+# By job, until when the access check of its setup task is valid.
+_access_valid_until: dict[str, float] = {}
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
@@ -111,15 +115,23 @@ class ProgressTicker:
 # Path 0 is the output, and path N is `plan.input_paths[N - 1]`. The committer verifies access to the output. For an
 # input, one file must have the size and version that the submitter saw, since a file of the same name may be stale.
 
-MOUNT_TIMEOUT_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
-_NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # Not access errors: the storage would be full for any worker.
-_SCHEMES_CHECKED_ONCE = ("file", "s3", "gs", "abfs")  # These stores already retry each request.
-_Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
+# A mount that is unresponsive for this long is treated as missing.
+MOUNT_TIMEOUT_S = 20.0
+
+# Not access errors: the storage would be full for any worker.
+_NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)
+
+# These stores already retry each request.
+_SCHEMES_CHECKED_ONCE = ("file", "s3", "gs", "abfs")
+
+# Path number, a URL under it, and a function that raises on failure.
+_Check = tuple[int, str, Callable[[], None]]
 
 
 def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     """Return the paths among `start.check` that this host cannot access."""
-    path_mask = start.check  # Bit N is set if path N must be checked.
+    # Bit N is set if path N must be checked.
+    path_mask = start.check
     checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if path_mask >> number & 1]
     if path_mask >> OUTPUT_PATH & 1:
         # Setup and cleanup verify access themselves, and a recent verification on an object store is still valid.
@@ -209,7 +221,8 @@ def _check_with_retries(path: int, check: Callable[[], None], tries: int, pause_
         try:
             check()
             return None
-        except Exception as error:  # Each storage library raises its own exception types.
+        except Exception as error:
+            # Each storage library raises its own exception types.
             if isinstance(error, OSError) and error.errno in _NO_SPACE_ERRORS:
                 return None
             denial = _denial(path, error)

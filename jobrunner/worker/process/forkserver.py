@@ -41,9 +41,14 @@ from jobrunner.worker.resources import MEMORY_SIGNAL
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.job_code import JobCode
 
-JOB_MODULES = ("jobrunner.client.job",)  # Preloaded for modules that define a `Job`. Datasets do not need them.
+# Preloaded for modules that define a `Job`. Datasets do not need them.
+JOB_MODULES = ("jobrunner.client.job",)
+
 _FORK_BACKOFF_S = 0.2
-_POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
+
+# Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
+_POLL_S = 5.0
+
 _NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
 _AVX_512 = "X86_V4 AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
 
@@ -139,7 +144,8 @@ class ForkServer:
         selector.register(self._wakeup_reader, selectors.EVENT_READ, self._drain)
         agent_pidfd = portability.open_pid(agent_pid)
         if agent_pidfd is not None:
-            selector.register(agent_pidfd, selectors.EVENT_READ, lambda: False)  # False ends the loop.
+            # False ends the loop.
+            selector.register(agent_pidfd, selectors.EVENT_READ, lambda: False)
         running = True
         if self.agent.waiting:  # Requests that were received, but not yet handled.
             running = self._handle_requests()
@@ -158,7 +164,8 @@ class ForkServer:
         try:
             die_with_parent = portability.parent_death_hook()
             pid = os.fork()
-        except OSError as error:  # The machine or container has reached its process limit.
+        except OSError as error:
+            # The machine or container has reached its process limit.
             failure = ipc.ChildExited(child, 1, 0, f"no process could be started: {error}")
             with contextlib.suppress(OSError):
                 self.agent.send(failure)
@@ -180,7 +187,9 @@ class ForkServer:
         self._pids[child] = pid
         if leaves_orphans:
             self._orphan_sources.add(child)
-        with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
+
+        # The agent has exited, which the loop will detect.
+        with contextlib.suppress(OSError):
             self.agent.send(ipc.ChildForked(child, pid))
         for fd in fds:
             os.close(fd)
@@ -224,7 +233,8 @@ class ForkServer:
             if child is not None:
                 del self._pids[child]
                 self._orphan_sources.discard(child)
-                with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
+                # The agent has exited, which the loop will detect.
+                with contextlib.suppress(OSError):
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
             orphans = set(portability.children()) - self._helpers - set(self._pids.values())
@@ -314,7 +324,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
     pyarrow.set_cpu_count(1)
     for name in preload or JOB_MODULES:
-        with contextlib.suppress(ImportError):  # The submitter reports missing optional dependencies.
+        # The submitter reports missing optional dependencies.
+        with contextlib.suppress(ImportError):
             import_module(name)
     # Build the column from a numpy array, because pyarrow tries to import pandas when it is given a list.
     numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
@@ -329,7 +340,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
 
 
 def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pid: int) -> None:
-    fds = server.agent.take_fds(3)  # The child's socket to the agent, its stdout and its stderr.
+    # The child's socket to the agent, its stdout and its stderr.
+    fds = server.agent.take_fds(3)
     if isinstance(request, ipc.StartForkServer):
         server.fork(request.child, lambda: _job_server_main(fds, agent_pid), fds, leaves_orphans=False)
     else:

@@ -32,7 +32,9 @@ logger = logging.getLogger(__name__)
 
 CLOSE_POLL_S = 0.005
 _CLOSE_TIMEOUT_S = 30.0  # A slot whose `close_slot()` takes longer is killed.
-_SPARE_DELAY_S = 0.05  # Delay before forking a new spare server, to leave the CPU to the job that just started.
+
+# Delay before forking a new spare server, to leave the CPU to the job that just started.
+_SPARE_DELAY_S = 0.05
 
 
 class PoolEvents(Protocol):
@@ -162,7 +164,8 @@ class Pool:
         if server is not None and server.state is ForkServerState.IMPORTING:
             self._base.send(ipc.KillChild(server.child))
         elif server is not None:
-            server.link.finish()  # It kills all its children, then exits.
+            # It kills all its children, then exits.
+            server.link.finish()
 
     def has_imported(self, owner: JobId) -> bool:
         code = self._job_code.get(owner)
@@ -259,7 +262,8 @@ class Pool:
             agent_end,
             ipc.AttemptEvent,
             lambda message: self._on_slot_message(slot, message),
-            lambda: self.kill_slot(number),  # The slot died or closed its socket, so it can no longer report.
+            # The slot died or closed its socket, so it can no longer report.
+            lambda: self.kill_slot(number),
         )
         slot = self._children[self._last_child_id] = _SlotChild(
             child=self._last_child_id, parent=parent, link=link, output=output, attempts=attempts, number=number
@@ -369,7 +373,8 @@ class Pool:
         self._report_exits_of(server.link, "its fork server was killed")
 
     def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
-        if exit_.error:  # The process could not be forked.
+        if exit_.error:
+            # The process could not be forked.
             self._report_exit(slot, EndCause.PREEMPTED, exit_.error)
         elif exit_.signal:
             name = signal_name(exit_.signal)

@@ -150,7 +150,8 @@ def redirect_to_null_except(keep: list[int]) -> None:
     for fd in range(3, portability.descriptor_upper_bound()):
         if fd != null and fd not in keep:
             with contextlib.suppress(OSError):
-                os.fstat(fd)  # Raises OSError for an unused number, which stays unused.
+                # Raises OSError for an unused number, which stays unused.
+                os.fstat(fd)
                 os.dup2(null, fd, inheritable=False)
     os.close(null)
 
@@ -160,6 +161,7 @@ def reap() -> list[ExitStatus]:
     exits: list[ExitStatus] = []
     with contextlib.suppress(ChildProcessError):
         while dead := portability.reap_child():
-            pid, status = dead  # A negative status is the number of a signal.
+            # A negative status is the number of a signal.
+            pid, status = dead
             exits.append(ExitStatus(pid, max(status, 0), max(-status, 0)))
     return exits

@@ -150,7 +150,8 @@ class SlotProcess:
     def _find_moved(self, token: Token, expected: ExpectedOwners) -> list[int]:
         response = self._ask(ipc.InputStalled(token, expected))
         assert isinstance(response, ipc.InputMoved), response
-        return response.numbers  # The maps whose output is no longer on the expected worker.
+        # The maps whose output is no longer on the expected worker.
+        return response.numbers
 
     def _ask(self, request: ipc.InputWanted | ipc.InputStalled) -> ipc.SlotResponse:
         with self._request_lock:
@@ -170,7 +171,8 @@ class SlotProcess:
         started = time.perf_counter()
 
         try:
-            if run.gpus:  # CUDA reads this on first use of a GPU.
+            # CUDA reads this on first use of a GPU.
+            if run.gpus:
                 os.environ[VISIBLE_GPUS] = ",".join(run.gpus)
             self._memory_bytes = run.memory_bytes
             if run.memory_bytes != self._heap_limit:
@@ -222,7 +224,8 @@ class SlotProcess:
         if start.kind not in USER_KINDS:
             self._ticker = self._ticker or ProgressTicker()
             with self._ticker.calling(progress):
-                if start.kind is TaskKind.PUBLISH:  # The manifest lists the input files.
+                # The manifest lists the input files.
+                if start.kind is TaskKind.PUBLISH:
                     self._plan = load_whole_plan(run.plan)
                 else:
                     self._plan = load_plan(run.plan)

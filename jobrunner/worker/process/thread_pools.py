@@ -18,7 +18,8 @@ def missing_thread_variables() -> tuple[str, ...]:
 
 def resize_thread_pools(variables: Collection[str], threads: int) -> None:
     """Resize the pools that these variables control, in loaded libraries and in those that are loaded later."""
-    from threadpoolctl import ThreadpoolController  # Lazy, because most tasks have one CPU.
+    # Lazy, because most tasks have one CPU.
+    from threadpoolctl import ThreadpoolController
 
     os.environ.update(dict.fromkeys(variables, str(threads)))
     libraries = [_LIBRARIES[name] for name in variables]

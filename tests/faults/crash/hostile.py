@@ -40,7 +40,8 @@ def unauthenticated_payloads() -> list[bytes]:
         os.urandom(4096),
         b"\x16\x03\x01\x02\x00" + os.urandom(500),  # The start of a TLS handshake.
         b"\x00\x00\x01\x00" + os.urandom(256),  # A frame that is no Opening.
-        b"\x00\xff\xff\xff",  # The length of a frame that is too long for one.
+        # The length of a frame that is too long for one.
+        b"\x00\xff\xff\xff",
         b"GET /rpc HTTP/1.1\r\nHost: local",  # Truncated.
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer no\r\n\r\n",

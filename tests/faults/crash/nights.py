@@ -100,7 +100,9 @@ class Landing:
     def _send(self, name: str, rows: list[Row], night: int, *, may_be_late: bool) -> None:
         if may_be_late:
             night += self._chance.choice([0, 0, 1, 3])
-        if night % 20 == 3:  # Nothing arrives on these nights.
+
+        # Nothing arrives on these nights.
+        if night % 20 == 3:
             night += 1
         self._files[min(night, len(self._flights) - 1)][name] = rows
 

@@ -55,7 +55,8 @@ def jobrunner(cluster: LocalCluster, *words: str) -> "subprocess.CompletedProces
 @pytest.mark.parametrize(
     ("how", "cause", "attempts", "words"),
     [
-        ("exit", "exception", 2, "status 7"),  # A call that ends its process twice counts as one that raised.
+        # A call that ends its process twice counts as one that raised.
+        ("exit", "exception", 2, "status 7"),
         ("raise", "exception", 2, "ValueError: no such luck"),
         ("sysexit", "exception", 2, "SystemExit"),
         ("segfault", "exception", 2, "SIGSEGV"),
@@ -118,7 +119,8 @@ def check_failed(
     assert shown["error"]["kind"] == cause and words in shown["error"]["message"]
     ends = next(each for each in shown["stages"] if each["name"] == stage)["attempts"]
     assert ends["failed"] == attempts
-    if "ProcessCrash" in shown["error"]["message"]:  # The first attempt died, and the second one found the record.
+    if "ProcessCrash" in shown["error"]["message"]:
+        # The first attempt died, and the second one found the record.
         assert ends[cause] == ends.get("exited", 0) + ends.get("signal", 0) == 1
     else:
         assert ends[cause] == attempts

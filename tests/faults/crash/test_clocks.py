@@ -60,7 +60,8 @@ def test_wall_clock_jumps_do_not_expire_leases_or_stall_jobs(tmp_path: Path) -> 
             jump(clocks, {f"master-{leader}": HOUR_S, f"master-{heir}": -HOUR_S, "worker-0": -HOUR_S})
             time.sleep(0.3)
             assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
-            assert client.transfer(heir) == heir  # To a master whose clock is two hours behind.
+            # To a master whose clock is two hours behind.
+            assert client.transfer(heir) == heir
             jump(clocks, {f"master-{heir}": HOUR_S, f"master-{other}": -HOUR_S, "worker-0": HOUR_S})
 
             status = job.ended(120, cleanup=True)

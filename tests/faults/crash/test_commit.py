@@ -123,7 +123,8 @@ def test_decision_survives_leader_kill(field: Testbed, point: str) -> None:
     field.faults.arm(point, "kill")
     handle = field.submit()
     status = handle.ended(120, cleanup=True)
-    field.faults.wait_fired(point)  # The corruption check is periodic, so it may fire after the job ends.
+    # The corruption check is periodic, so it may fire after the job ends.
+    field.faults.wait_fired(point)
     field.check_output(status)
     assert_nothing_was_redone(status)
 

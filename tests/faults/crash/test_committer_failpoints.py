@@ -43,7 +43,8 @@ def by_signal(name: str, steps: Callable[[], None]) -> None:
     child = os.fork()
     if child == 0:
         try:
-            gc.disable()  # The garbage of earlier tests may have finalizers that wait for threads.
+            # The garbage of earlier tests may have finalizers that wait for threads.
+            gc.disable()
             arm(f"{name}=kill")
             steps()
         finally:
@@ -86,7 +87,8 @@ class Reader:
             try:
                 found = self._read()
             except OSError:
-                continue  # The output was moved mid-read, so start over as a real reader would.
+                # The output was moved mid-read, so start over as a real reader would.
+                continue
             if not self.seen or self.seen[-1] != found:
                 self.seen.append(found)
 
@@ -206,7 +208,8 @@ def test_crashed_retraction_is_resumed(output: Path, name: str, crash: Crash) ->
 
     with Reader(output) as reader:
         crash(name, steps)
-        if name.startswith("commit.retract."):  # The masters request cleanup only after this outcome.
+        # The masters request cleanup only after this outcome.
+        if name.startswith("commit.retract."):
             assert refused.retract() == "withdrawn"
         refused.clean_up()
     assert contents(output) == before and beside(output) == []

@@ -94,7 +94,8 @@ def test_directories_created_by_killed_worker_survive_power_loss() -> None:
         disk = CommitDisk()
         cluster = Cluster(disk)
         disk.operations_left = count
-        with contextlib.suppress(PowerCut):  # Only the process dies here.
+        # Only the process dies here.
+        with contextlib.suppress(PowerCut):
             cluster.run_to_end()
         disk.operations_left = None
         cluster.run_to_end()

@@ -27,8 +27,11 @@ from tests.faults.linearizability import faults
 from tests.faults.linearizability.proxy import OTHERS
 from tests.faults.linearizability.world import World, end_of, world
 
-ELECTION_S = 1.0  # Twice the default, so that a busy machine does not cause spurious elections.
-FEW_S = 30.0  # Generous for a busy machine; an election takes two or three seconds.
+# Twice the default, so that a busy machine does not cause spurious elections.
+ELECTION_S = 1.0
+
+# Generous for a busy machine; an election takes two or three seconds.
+FEW_S = 30.0
 
 
 @pytest.fixture(scope="module")
@@ -230,7 +233,8 @@ def test_lock_grant_is_idempotent_after_lost_response(running: World) -> None:
     """The new leader returns the same token for the retried request, and no waiter is queued."""
     leader = running.leader()
     with new_client(running) as client, new_client(running, leader, past_proxy=True) as witness:
-        client.lock("warm", ttl=20).acquire()  # The next lock reuses this session.
+        # The next lock reuses this session.
+        client.lock("warm", ttl=20).acquire()
         witness.cluster()
         running.network.cut((leader, OTHERS))
         lock = client.lock("once", ttl=20)
@@ -276,11 +280,13 @@ def test_request_without_response_reports_unknown_outcome(running: World) -> Non
         def is_answered() -> bool:
             try:
                 return bool(put(client, "perhaps", "before"))
-            except Unavailable:  # The short timeout can expire on a busy machine.
+            except Unavailable:
+                # The short timeout can expire on a busy machine.
                 return False
 
         wait_until(is_answered, what="a timely response")
-        running.network.cut(*((each, OTHERS) for each in range(3)))  # Requests arrive, responses do not.
+        # Requests arrive, responses do not.
+        running.network.cut(*((each, OTHERS) for each in range(3)))
         with pytest.raises(Unknown):
             put(client, "perhaps", "after")
         running.network.heal()

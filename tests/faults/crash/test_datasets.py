@@ -23,7 +23,10 @@ from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 4))]
-MEMORY = 300 << 20  # Of the whole worker, so a task cannot be retried with more.
+
+# Of the whole worker, so a task cannot be retried with more.
+MEMORY = 300 << 20
+
 Side = tuple[int, int]
 Table = jr.Dataset[dict[str, Any]]
 HUGE_ROWS = 400_000  # Of 1,000 characters each, which exceeds MEMORY.
@@ -57,7 +60,8 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
         where = cluster.directory
         results = [pool.submit(dataset.collect, reducers=chance.randint(2, 3), cluster=where) for dataset, _ in cases]
         held = results[-1]
-        cleanup.callback(gate.touch)  # After a failure too, because the pool waits for its threads.
+        # After a failure too, because the pool waits for its threads.
+        cleanup.callback(gate.touch)
 
         def tasks_done() -> int:
             return sum(stage.done for job in cluster.client.jobs() for stage in job.stages)
@@ -146,7 +150,8 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
         twice = jr.from_items(["town"]).map(lambda name: [name, name])
         [[first, second]] = twice.collect(cluster=cluster.directory, reuse_processes=True)
         assert first == second and first is not second, "with reused processes, strings are pickled by value"
-        for job in cluster.client.jobs():  # Their temporary outputs must outlast their cleanup.
+        # Their temporary outputs must outlast their cleanup.
+        for job in cluster.client.jobs():
             cleanups = [one.state for one in cluster.client.job(job.id).attempts() if one.kind == "cleanup"]
             assert cleanups == ["done"]
 
@@ -230,7 +235,8 @@ def test_resumed_table_reuses_only_what_an_edit_has_left_unchanged(tmp_path: Pat
         return {"value": jr.apply(function, "value", type="int64")}
 
     edits: list[tuple[dict[str, Any], dict[str, Any], int]] = [  # Before, after, and the number of reused scans.
-        ({}, {}, 3),  # `_numbers` writes the last file again.
+        # `_numbers` writes the last file again.
+        ({}, {}, 3),
         ({}, {"factor": 2}, 3),
         ({}, {"value": c("value") + 1.0}, 0),
         ({}, {"below": 3_100}, 0),

@@ -21,7 +21,8 @@ from tests.support.jobs.crash_jobs import slow_reduce, wordcount
 
 SMALL = ("--masters", "1", "--workers", "1", "--slots", "1")
 
-pytestmark = pytest.mark.fresh_interpreters  # The tests find processes by their command lines.
+# The tests find processes by their command lines.
+pytestmark = pytest.mark.fresh_interpreters
 
 
 def jobrunner(*words: str | Path, status: int = 0, cwd: Path | None = None) -> str:
@@ -108,7 +109,8 @@ def test_all_daemons_exit_after_cluster_directory_is_deleted(home: Path) -> None
     """Regression test: `rm -rf .jobrunner` left daemons that no command could find."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "2", "--slots", "1")
     while home.exists():
-        shutil.rmtree(home, ignore_errors=True)  # Daemons are still writing there.
+        # Daemons are still writing there.
+        shutil.rmtree(home, ignore_errors=True)
     wait_until(lambda: not processes_of(home), timeout_s=20, what="all daemons to exit")
     assert not home.exists()
 
@@ -148,7 +150,8 @@ def test_run_fails_promptly_after_its_directory_is_deleted(tmp_path: Path) -> No
     try:
         wait_until(lambda: any(temporary.glob("*/jobs/*/logs/map/*/*/*")), timeout_s=60, what="the map task")
         [directory] = temporary.glob("jobrunner-*")
-        shutil.rmtree(directory, ignore_errors=True)  # Its processes are still writing there.
+        # Its processes are still writing there.
+        shutil.rmtree(directory, ignore_errors=True)
         _, told = run.communicate(timeout=30)  # Half the timeout for reaching the masters.
     finally:
         run.kill()

@@ -42,7 +42,8 @@ class Embedded:
         try:
             return self.process.communicate(timeout=90)
         except subprocess.TimeoutExpired:
-            self.process.send_signal(signal.SIGABRT)  # faulthandler prints the stack of each thread.
+            # faulthandler prints the stack of each thread.
+            self.process.send_signal(signal.SIGABRT)
             pytest.fail(self.process.communicate(timeout=30)[1])
 
     def left(self) -> list[str]:
@@ -60,7 +61,8 @@ def embedded(directory: Path, map_s: float | str, *, nohup: bool = False, module
     words = ["run", str(directory / "job.py"), str(directory / "in.txt"), "--output", str(directory / "out"),
              "--slots", "1", "--param", f"map_s={map_s}", "--param", f"begun={directory}/begun",
              "--connect-timeout", "10"]  # fmt: skip
-    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Behave the same when pytest itself runs under nohup.
+    # Behave the same when pytest itself runs under nohup.
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     process = subprocess.Popen(
         ["nohup"] * nohup + [sys.executable, "-X", "faulthandler", "-m", "jobrunner", *words],
         env={**os.environ, "TMPDIR": str(directory / "tmp"), **({"PYTHONPATH": modules} if modules else {})},
@@ -141,7 +143,8 @@ def test_gc_deletes_leftovers_of_killed_run_but_keeps_failed_run(tmp_path: Path)
     assert run.left(), "the killed run should leave a staging directory"
     unknown = tmp_path / f".out.jr-{job_id_from_number(1)}"
     unknown.mkdir()
-    (unknown / "staged").touch()  # An empty directory would prove that its job has ended.
+    # An empty directory would prove that its job has ended.
+    (unknown / "staged").touch()
 
     with embedded(tmp_path, map_s=0.5) as run:
         _, said = run.end()
@@ -168,7 +171,8 @@ def kill_a_run(directory: Path, tmp: Path) -> set[Path]:
 def gc(tmp: Path, *words: str) -> str:
     return subprocess.run(
         [sys.executable, "-m", "jobrunner", "gc", *words], capture_output=True, text=True, check=True,
-        env={**os.environ, "TMPDIR": str(tmp), "XDG_CACHE_HOME": f"{tmp}-cache"},  # It also deletes finished work.
+        # It also deletes finished work.
+        env={**os.environ, "TMPDIR": str(tmp), "XDG_CACHE_HOME": f"{tmp}-cache"},
     ).stdout  # fmt: skip
 
 

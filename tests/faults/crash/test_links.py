@@ -68,10 +68,12 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
         for master_id in new:
             add_behind_proxy(running, master_id)
         with Client([daemon.address for daemon in cluster.masters], token=cluster._cluster.token) as client:
-            for number in range(50):  # The hub will need a snapshot.
+            # The hub will need a snapshot.
+            for number in range(50):
                 client.kv.put("x", str(number))
 
-            for master_id in (hub, *old):  # With the hub down, traffic buffered in the proxy cannot reach it.
+            # With the hub down, traffic buffered in the proxy cannot reach it.
+            for master_id in (hub, *old):
                 cluster.kill_master(master_id)
             running.network.heal(drop=True)
             running.network.cut(new, new[::-1])

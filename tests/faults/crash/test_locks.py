@@ -73,7 +73,8 @@ def test_lock_of_killed_holder_is_regranted_after_ttl_and_delay(cluster: LocalCl
         with client.lock("x", timeout=60) as lock:
             waited_s = time.monotonic() - killed_at
             assert lock.token > token
-        assert waited_s >= 6 * 0.4 + 1  # Keepalives are sent every quarter TTL, later on a busy machine.
+        # Keepalives are sent every quarter TTL, later on a busy machine.
+        assert waited_s >= 6 * 0.4 + 1
     finally:
         holder.kill()
         holder.wait()

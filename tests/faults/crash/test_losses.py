@@ -23,7 +23,8 @@ from tests.support.jobs.bad_jobs import Gate, held
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    settings = SETTINGS | {"worker.grace_ms": 300}  # The held map outlasts it.
+    # The held map outlasts it.
+    settings = SETTINGS | {"worker.grace_ms": 300}
     with cluster_for(tmp_path_factory.mktemp("losses"), settings, masters=1, workers=1, slots=2) as running:
         yield running
 

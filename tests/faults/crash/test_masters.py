@@ -241,7 +241,8 @@ def test_job_survives_killing_every_process(patient: Testbed, stage: str) -> Non
         patient.cluster.kill_worker(worker.id)
     patient.cluster.start_missing()
     maps = patient.check(handle).stages[0]
-    if stage == "reduce":  # The first worker to return may take over maps of one that is still starting.
+    # The first worker to return may take over maps of one that is still starting.
+    if stage == "reduce":
         assert maps.attempts["started"] < 2 * maps.tasks, maps.attempts
 
 
@@ -385,7 +386,8 @@ def test_worker_partitioned_from_masters_publishes_nothing(field: Testbed, proxy
         assert worker_state(field.cluster, process.pid) == "lost"
         sealed = {str(a.attempt) for a in handle.attempts() if a.state == "done" and a.attempt.stage == "reduce"}
         assert sealed and not theirs & sealed
-        time.sleep(1.0)  # It is either still running or idle by now.
+        # It is either still running or idle by now.
+        time.sleep(1.0)
         proxy.heal()
         wait_until(lambda: worker_state(field.cluster, process.pid) == "live", what="its next session")
         check_output(field.cluster, status, field.text)

@@ -81,7 +81,8 @@ def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
     cluster.kill_master(master_id)
     segment = cluster.directory / f"master-{master_id}" / "00000001.log"
     data = bytearray(segment.read_bytes())
-    data[len(data.rstrip(b"\0")) // 2] ^= 0xFF  # The middle of the records; the rest is preallocated.
+    # The middle of the records; the rest is preallocated.
+    data[len(data.rstrip(b"\0")) // 2] ^= 0xFF
     segment.write_bytes(data)
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
     assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {master_id}" in text
@@ -120,7 +121,8 @@ def test_leader_can_be_removed_and_new_master_added(field: Testbed) -> None:
     jobrunner(cluster.directory, "masters", "remove", str(lost.id))
     assert lost.member not in {master.member for master in cluster.status().masters}
     jobrunner(cluster.directory, "masters", "add")
-    jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))  # Repeating it is a no-op.
+    # Repeating it is a no-op.
+    jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))
     assert roles(field.cluster) == ["follower", "follower", "leader"]
     field.check(handle)
     assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
@@ -165,7 +167,8 @@ def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path, proto
         wait_until(lambda: len(entries(cluster.directory, COPIES)) == 3, what="three copies")
         cluster.kill_master(lost.id)
         shutil.rmtree(cluster.directory / f"master-{lost.id}")
-        obstacle = cluster.directory / f"master-{lost.id}/blobs"  # A file in place of the directory delays the copy.
+        # A file in place of the directory delays the copy.
+        obstacle = cluster.directory / f"master-{lost.id}/blobs"
         words = ["master", "--config", str(cluster.directory / "cluster.toml"), "--id", str(lost.id), "--join"]
         others = [daemon.pid for daemon in cluster.masters if daemon.id != lost.id]
         for pid in others:

@@ -119,7 +119,8 @@ def test_protocol_changes_only_by_restoring_a_backup(
 
         cluster.kill_master(0)
         directory = cluster._cluster
-        directory.file.consensus = str(name)  # Only member.json still has the old protocol.
+        # Only member.json still has the old protocol.
+        directory.file.consensus = str(name)
         settings = directory.path / "cluster.toml"
         before = settings.read_text()
         settings.write_text(before.replace(f'consensus = "{consensus_of(cluster).protocol}"', f'consensus = "{name}"'))

@@ -12,7 +12,10 @@ from tests.support.clusters.crash_cluster import check_no_temporary_files, clust
 from tests.support.jobs.crash_jobs import wordcount
 
 JOBS = 30
-FILES_MAX = 120  # The agent's open file limit. It models about 300 queued jobs under a limit of 1024.
+
+# The agent's open file limit. It models about 300 queued jobs under a limit of 1024.
+FILES_MAX = 120
+
 PROCESSES_MAX = 20
 
 

@@ -128,7 +128,8 @@ def test_named_rows_of_a_map_that_runs_again_count_once(
     )
     wait_until(lambda: handle.status().stages[0].done == handle.status().stages[0].tasks, what="the maps")
     cluster.kill_worker(next(one.worker_id for one in handle.attempts() if one.attempt.stage == "map"))
-    gate.touch()  # The other worker's only slot may be waiting for it.
+    # The other worker's only slot may be waiting for it.
+    gate.touch()
     check(handle, tmp_path / "out", 20)
     maps = handle.status().stages[0]
     assert maps.attempts["started"] > maps.tasks

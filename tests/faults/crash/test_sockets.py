@@ -29,7 +29,8 @@ limits = Job(map=descriptors)
 def few_descriptors() -> Iterator[int]:
     """Lower the soft descriptor limit for processes started in this block, and yield it."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    soft = FEW + len(os.listdir("/proc/self/fd"))  # Earlier tests may have left many open in this process.
+    # Earlier tests may have left many open in this process.
+    soft = FEW + len(os.listdir("/proc/self/fd"))
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, before[1]))
     try:
         yield soft
@@ -68,7 +69,8 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
             resource.prlimit(each.pid, resource.RLIMIT_NOFILE, (FEW, most))
         stack.enter_context(idle_connections(running))
         with Client.from_dir(running.directory, settings=settings) as newcomer:
-            for number in range(100):  # Each needs a new segment, and some a snapshot.
+            # Each needs a new segment, and some a snapshot.
+            for number in range(100):
                 newcomer.kv.put(f"key-{number % 7}", bytes(4096))
             newcomer.submit(limits, input=[tmp_path / "in.txt"], output=tmp_path / "out").wait()
 

@@ -187,7 +187,8 @@ def test_job_survives_worker_kill_while_all_slots_reduce(cluster: LocalCluster, 
     cluster.kill_worker(1)
     run.wait_for("reduce", lambda stage: stage.attempts["lost"] == 2, "the loss of two reduces")
     run.wait_for("map", lambda stage: stage.done < MAPS, "the maps to reopen")
-    time.sleep(0.5)  # Allow time for a wrongful restart of the two remaining reduces.
+    # Allow time for a wrongful restart of the two remaining reduces.
+    time.sleep(0.5)
     run.gate.open("reduce")
     stages = run.check()
     assert stages["reduce"].attempts["started"] == 6 + 2
@@ -243,7 +244,8 @@ def test_zombie_worker_does_not_modify_replaced_output(
         check_output(impatient, second.ended(120, cleanup=True), text)
     before = hashes(first.output)
 
-    if slots_first:  # They finish writing and request a seal before the agent learns that its session has ended.
+    if slots_first:
+        # They finish writing and request a seal before the agent learns that its session has ended.
         impatient.resume(pids[1:])
         time.sleep(1.0)
         assert hashes(first.output) == before
@@ -271,7 +273,8 @@ def test_setup_resumed_after_job_end_leaves_no_files(impatient: LocalCluster, tm
     """It recreates the staging directory of a cleaned-up job, which nothing else would ever delete."""
     impatient.kill_worker(0)
     impatient.start_missing(env={"JOBRUNNER_FAILPOINTS": "commit.setup.before=pause"})
-    impatient.kill_worker(1)  # Give it the newer session, so that the setup goes to the other worker.
+    # Give it the newer session, so that the setup goes to the other worker.
+    impatient.kill_worker(1)
     impatient.start_missing(env={})
 
     run = Run(impatient, tmp_path)
@@ -291,7 +294,8 @@ def test_setup_resumed_after_job_end_leaves_no_files(impatient: LocalCluster, tm
     wait_until(lambda: not [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="its cleanup")
     wait_until(lambda: state_of(impatient, 0) == "live", what="the resumed worker's new session")
 
-    impatient.kill_worker(0)  # This also clears its failpoint.
+    # This also clears its failpoint.
+    impatient.kill_worker(0)
     time.sleep(0.5)
     check_no_temporary_files(run.output)
 

@@ -84,7 +84,10 @@ from tests.support.masters.stage_graphs import GRAPHS, chain_of
 
 REQUESTS = [kind for kind in variants(AnyMessage) if kind in FuzzedMaster().requests._handlers]
 COMMANDS = variants(AnyCommand)
-_UNSENDABLE = (SpecError, UnicodeEncodeError, msgspec.ValidationError)  # Such a message never reaches a master.
+
+# Such a message never reaches a master.
+_UNSENDABLE = (SpecError, UnicodeEncodeError, msgspec.ValidationError)
+
 # These routes need other processes.
 _ROUTES = [route for route in rest.TABLE.routes if route.handler is not rest.get_log]
 STEPS = 150
@@ -166,7 +169,8 @@ class HonestPeers:
         stage = job.stage(attempt.stage)
         assert stage is not None
 
-        inputs, digest = job.inputs_of(stage, attempt.partition), 0  # Every output has the digest 0.
+        # Every output has the digest 0.
+        inputs, digest = job.inputs_of(stage, attempt.partition), 0
         counters = {"n": rng.choice((1, 2**64 - 1, -(2**63)))}
         notes = AttemptNotes(phase_us={"read": 5}, warnings=("odd",), params_read={"p": True}, bad_records={"/in": 1})
         weights = Weights((PartitionWeight(0, 900, 9), PartitionWeight(1, 10, 1)), (KeyWeight("'a'", 9),))
@@ -262,10 +266,12 @@ class Campaign:
     def _apply(self, command: AnyCommand) -> bool:
         """Apply a command. Return False if it could never appear in a log."""
         self._last = command
-        if isinstance(command, RaiseLevel):  # A master must stop at a level that it does not know.
+        # A master must stop at a level that it does not know.
+        if isinstance(command, RaiseLevel):
             command = RaiseLevel(min(command.level, LEVEL))
         if isinstance(command, Submit) and any(one.tasks > SETTINGS.limits.tasks_max for one in command.job.stages):
-            return False  # The leader refuses this before proposing it.
+            # The leader refuses this before proposing it.
+            return False
         try:
             decode_entry(encode_entry(CommandEntry(1, 0, self.master.controller.epoch, command)))
         except _UNSENDABLE:

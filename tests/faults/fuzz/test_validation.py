@@ -52,7 +52,8 @@ BLOB = blob_hash(b"blob")
 
 def test_fuzzed_requests_are_rejected_or_executed() -> None:
     asked: set[Any] = set()
-    for seed in range(2, 20):  # Any change to the messages changes what a seed reaches.
+    # Any change to the messages changes what a seed reaches.
+    for seed in range(2, 20):
         campaign = Campaign(seed, validated=True)
         campaign.run(200)
         asked |= campaign.asked
@@ -246,7 +247,8 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
     unlucky, other = scene.start(1, name="unlucky"), scene.start(2)
     items = [scene.output(other, 0), scene.output(unlucky, 0), scene.output(other, 1)]
     scene.assign(unlucky, MAP, 1)
-    scene.check()  # From here on, the replica is restored from a snapshot.
+    # From here on, the replica is restored from a snapshot.
+    scene.check()
     inject_bug(monkeypatch, ZeroDivisionError())
     with pytest.raises(Unavailable):
         scene.report(*items)

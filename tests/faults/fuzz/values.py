@@ -39,7 +39,9 @@ TEXTS = (
 )  # fmt: skip
 BYTES = (b"", b"\0", b"\xff" * 100, b"x" * 70_000, zlib.compress(b"\x91" * 100_000))
 _LENGTHS = (0, 1, 1, 1, 2, 2, 3, 17)
-_LONG = 3_000  # Length of a long list. It repeats one value, which is cheap to generate.
+
+# Length of a long list. It repeats one value, which is cheap to generate.
+_LONG = 3_000
 
 Live = Mapping[object, Sequence[Any]]  # Values by type, or by the name of a field.
 
@@ -107,7 +109,8 @@ class ExtremeValues:
         scalars = {int: INTEGERS, float: FLOATS, str: texts, bytes: BYTES, bool: (False, True), NoneType: (None,)}
         if kind is msgspec.UnsetType:
             return msgspec.UNSET
-        return rng.choice(scalars[kind])  # A KeyError means that a message has a new kind of field: add it above.
+        # A KeyError means that a message has a new kind of field: add it above.
+        return rng.choice(scalars[kind])
 
     def _collection(self, origin: Any, arguments: tuple[Any, ...], name: str) -> Any:
         rng = self._rng

@@ -38,7 +38,10 @@ MASTER_PORT, WORKER_PORT = 7100, 7200
 SETTINGS = {"worker.slots": 1, "session.ttl_ms": 4000, "session.heartbeat_ms": 400, "attempt.speculation_percent": 0}
 INSTALL = "sudo python3 -m venv /opt/jobrunner && sudo /opt/jobrunner/bin/pip install --quiet '.[tls]'"
 _LOG_CHARS = 6_000
-_QUERY_PAUSE_S = 0.1  # Tests poll, and each query makes a TLS handshake.
+
+# Tests poll, and each query makes a TLS handshake.
+_QUERY_PAUSE_S = 0.1
+
 _STAND_INS = {
     "sudo": 'exec "$@"',
     "useradd": 'for name; do :; done; echo "$name:x:0:0::/:/bin/sh" >> /etc/passwd',

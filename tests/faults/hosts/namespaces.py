@@ -19,14 +19,23 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-SHARED = "/mnt/shared"  # Where hosts mount the shared directory. On a host without the mount it is an empty directory.
+
+# Where hosts mount the shared directory. On a host without the mount it is an empty directory.
+SHARED = "/mnt/shared"
+
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 COMMAND_TIMEOUT_S = 200
 
 _PRIVATE = ("usr/local/bin", "etc", "mnt", "opt", "tmp")
-_MACHINE = "/opt/.machine"  # Where a host finds the machine's /etc, and the shared directory before it is mounted.
+
+# Where a host finds the machine's /etc, and the shared directory before it is mounted.
+_MACHINE = "/opt/.machine"
+
 _OWN_IN_ETC = ("hosts", "hostname", "machine-id", "resolv.conf", "passwd", "group", "systemd", "jobrunner")
-_INIT = "exec env --ignore-signal=CHLD cat"  # If SIGCHLD is ignored, the kernel reaps the orphans.
+
+# If SIGCHLD is ignored, the kernel reaps the orphans.
+_INIT = "exec env --ignore-signal=CHLD cat"
+
 _USER = ["--user", "--map-root-user"]
 _PROBE = "ip link add name probe type bridge && nft add table inet probe && mount -t tmpfs probe /mnt"
 
@@ -166,7 +175,9 @@ class Host:
         for entry in Path("/etc").iterdir():
             if entry.name not in _OWN_IN_ETC:
                 (etc / entry.name).symlink_to(entry.readlink() if entry.is_symlink() else f"{_MACHINE}{entry}")
-        for entry in Path("/usr/local/bin").glob("python*"):  # The base of the tests' virtual environment may be here.
+
+        # The base of the tests' virtual environment may be here.
+        for entry in Path("/usr/local/bin").glob("python*"):
             shutil.copy(entry, self.disk / "usr/local/bin", follow_symlinks=False)
         # As on Debian, a host's own name resolves to a loopback address.
         addresses = {"localhost": "127.0.0.1", **self._switch.addresses, self.name: "127.0.1.1"}

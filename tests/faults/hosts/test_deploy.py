@@ -8,7 +8,8 @@ from tests.support.clusters.crash_cluster import read_counts
 
 def test_word_count_is_correct_after_leader_host_loses_power(deploy: Deploy) -> None:
     cluster = deploy(masters="abc", workers="abcd", settings={"input.split_files_max": 5})
-    for host in cluster.hosts.values():  # The documented ports must suffice.
+    # The documented ports must suffice.
+    for host in cluster.hosts.values():
         host.block(f"ct direction original tcp dport != {{ {MASTER_PORT}, {WORKER_PORT} }}", drop=True)
     counts = write_text(cluster.shared / "books")
     (cluster.shared / "hold.txt").write_text("HOLD\n")

@@ -63,7 +63,8 @@ def test_disk_filled_by_map_output_is_freed(cluster: Deployment) -> None:
 
 @pytest.mark.extended
 def test_disk_filled_by_logs_is_freed(cluster: Deployment) -> None:
-    cluster["a"].run("rm -rf /etc/jobrunner/jobs/*")  # Evicting earlier tests' logs could free enough space.
+    # Evicting earlier tests' logs could free enough space.
+    cluster["a"].run("rm -rf /etc/jobrunner/jobs/*")
     noisy = submit(cluster, "noisy", 3, "--param", "noise=2000000")
     assert cluster.wait(noisy)["state"] == "committed"
     wait_until(lambda: f"jobs/{noisy}" not in files(cluster, "jobs"), what="the deletion of the logs")

@@ -111,7 +111,8 @@ class Watch:
                         if change.key == _LAST_KEY:
                             return
                 except Unavailable:
-                    continue  # Each revision is a single change here, so none is split.
+                    # Each revision is a single change here, so none is split.
+                    continue
 
     def end(self, history: Path) -> None:
         """Check that the watch saw every write exactly once and in order. Call this after all writers have stopped."""

@@ -144,7 +144,8 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
         number, is_return = divmod(event, 2)
         if not is_return:
             follow = frozenset(after for state in states for after in model.step(state, operations[number]))
-            idle = follow == states and not events.has_return[number]  # An open no-op can be deferred.
+            # An open no-op can be deferred.
+            idle = follow == states and not events.has_return[number]
             if follow and not idle and (done | 1 << number, follow) not in visited:
                 visited.add((done | 1 << number, follow))
                 order.append((number, states))
@@ -156,7 +157,8 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
                 event = events.after[event]
             continue
 
-        if not order:  # No order allows this completed operation to take effect.
+        if not order:
+            # No order allows this completed operation to take effect.
             return False
         number, states = order.pop()
         done &= ~(1 << number)

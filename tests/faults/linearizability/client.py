@@ -24,7 +24,9 @@ EPOCH_S = 4.0
 KEYS_AT_ONCE, LOCKS_AT_ONCE = 3, 2
 LOCK_TTL_S = 2.0
 SHARED = 0.4  # Fraction of lock requests that are shared.
-STOP = "stop"  # Creating this file in the history directory stops all clients.
+
+# Creating this file in the history directory stops all clients.
+STOP = "stop"
 
 
 def _epoch() -> int:

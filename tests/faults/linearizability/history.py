@@ -45,7 +45,8 @@ class Recorder:
 
     def seen(self, family: str, key: str, kind: str, output: Any, started: float) -> None:
         """Record an observation from the response to a call that began at `started`."""
-        self._write(  # One line, so that a kill cannot leave an observation without its output.
+        # One line, so that a kill cannot leave an observation without its output.
+        self._write(
             id=next(self._numbers), family=family, key=key, kind=kind, input=None, call=started, output=output,
             returned=time.monotonic(),
         )  # fmt: skip
@@ -90,7 +91,8 @@ class History:
         )  # fmt: skip
         reads_only = operation.kind in ("get", "status")
         if operation.is_open and (reads_only or operation.kind == "acquire"):
-            return  # It had no effect, or acquired a token that was never observed and has expired.
+            # It had no effect, or acquired a token that was never observed and has expired.
+            return
         self.operations[line["family"]].append(operation)
 
     def _end_holds(self) -> None:

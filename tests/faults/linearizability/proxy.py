@@ -92,7 +92,8 @@ class Network:
         except OSError:
             pass
         finally:
-            await self._pass(link, is_back)  # A cut also holds back the EOF.
+            # A cut also holds back the EOF.
+            await self._pass(link, is_back)
             self._deliver(link, is_back, writer.close)
 
     def _deliver(self, link: "_Link", is_back: bool, action: Callable[[], None]) -> None:

@@ -23,7 +23,9 @@ from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
 
 SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "1"))  # Rounded up to whole rounds of all faults, 45 s each.
 KINDS = ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line", "waiter")
-EXTRA_ROUNDS_MAX = 3  # On a busy machine, clients complete too few operations in one round.
+
+# On a busy machine, clients complete too few operations in one round.
+EXTRA_ROUNDS_MAX = 3
 
 
 def too_rare(kinds: Counter[str]) -> list[str]:

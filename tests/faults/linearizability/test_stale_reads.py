@@ -100,7 +100,8 @@ def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Opera
         try:
             operations.append(put(far, values[1]))
             asked = caller.ask(20)
-            time.sleep(0.1)  # Wait for the requests to reach its socket buffer.
+            # Wait for the requests to reach its socket buffer.
+            time.sleep(0.1)
         finally:
             running.cluster.resume(pids)
         operations += [future.result(CALL_S) for future in asked]

@@ -21,15 +21,21 @@ pytest.importorskip("playwright", reason="the web UI tests need the test-all ext
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
 CHROMIUM = os.environ.get("JOBRUNNER_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
-OTHER_NAME = "other.example"  # This browser resolves it to localhost, simulating DNS rebinding.
-WAIT_MS = 60_000  # The machine may be busy with other tests.
+
+# This browser resolves it to localhost, simulating DNS rebinding.
+OTHER_NAME = "other.example"
+
+# The machine may be busy with other tests.
+WAIT_MS = 60_000
+
 expect.set_options(timeout=WAIT_MS)
 # One map task per file, so that tests can count them.
 SETTINGS = {"input.split_files_max": 1, "attempt.failures_max": 2, "attempt.speculation_percent": 0,
             **LONG_LEASES, "session.heartbeat_ms": 200, "cluster.start_timeout_ms": 120_000}  # fmt: skip
 
 
-@pytest.fixture(scope="package")  # Its event loop would interfere with other packages' clusters.
+# Its event loop would interfere with other packages' clusters.
+@pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
     if not CHROMIUM:
         pytest.skip("Chromium not found: install it or set JOBRUNNER_CHROMIUM")

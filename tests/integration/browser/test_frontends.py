@@ -104,7 +104,8 @@ def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: 
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # The first is same-site on any port.
+# The first is same-site on any port.
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 @pytest.mark.ci_cases("127.0.0.1")
 def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: LocalCluster, host: str) -> None:
     page = sign_in(browser, address_of_ui(cluster.directory))
@@ -149,10 +150,12 @@ def test_revoking_token_signs_out_browsers(browser: Browser, cluster: LocalClust
     for _ in range(2):
         status = "token => fetch('login', {method: 'POST', headers: {'Content-Type': 'application/json'}, "
         status += "body: JSON.stringify({token})}).then(answer => answer.status)"
-        assert page.evaluate(status, command("create", "ann")) == 200  # Tokens created after a revocation are valid.
+        # Tokens created after a revocation are valid.
+        assert page.evaluate(status, command("create", "ann")) == 200
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
         command("revoke", "ann")
-        while page.evaluate(STATUS, "api/v1/jobs") != 401:  # Wait for this master to apply the revocation.
+        # Wait for this master to apply the revocation.
+        while page.evaluate(STATUS, "api/v1/jobs") != 401:
             pass
 
 

@@ -12,7 +12,8 @@ from jobrunner.testing.local import wait_until
 from tests.integration.browser.conftest import Visit, aside
 from tests.integration.browser.jobs import FAILS, WAITS, write_input
 
-LOSSES = "ERR_|503"  # Browsers log failed requests as errors.
+# Browsers log failed requests as errors.
+LOSSES = "ERR_|503"
 
 
 @pytest.fixture(autouse=True)

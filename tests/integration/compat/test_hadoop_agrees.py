@@ -148,7 +148,8 @@ def generated(seed: int) -> Case:
     options += [
         f"-D '{name}={separator}'" for name in ("stream.map.output.field.separator", "map.output.key.field.separator")
     ]
-    if rng.random() < 0.8:  # Every field is compared, so that different keys never tie.
+    # Every field is compared, so that different keys never tie.
+    if rng.random() < 0.8:
         parts = [
             f"-k{at + 1},{at + 1}{'n' * is_number[at]}{rng.choice(['', 'r'])}" for at in rng.sample(range(count), count)
         ]

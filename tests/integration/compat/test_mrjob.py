@@ -97,7 +97,8 @@ def rounded(line: bytes) -> Any:
         extended("mr_log_sampler", ["--sample-size", "100000"], "inline"),
         extended("mr_nick_nack", ["-r", "inline"], "inline"),
         extended("mr_nick_nack_input_format", ["-r", "inline"], "inline"),
-        extended("mr_grep", ["-e", "the"], "local"),  # The inline runner cannot run commands.
+        # The inline runner cannot run commands.
+        extended("mr_grep", ["-e", "the"], "local"),
         extended("mr_words_containing_u_freq_count", [], "local"),
     ],
 )

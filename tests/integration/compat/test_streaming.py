@@ -67,7 +67,8 @@ def test_stuck_program_fails_and_is_killed(script: str, message: str, cluster: L
     Path("stuck.sh").write_text("echo the last words >&2\n" + script.replace("PIDS", str(tmp_path / "pids")))
     with pytest.raises(TaskError, match=f"{message}.*the last words"):
         run(cluster, "a\n", ["-mapper", "stuck.sh", "-Dmapreduce.task.timeout=2000"])
-    wait_until(programs_ended, what="the end of the programs")  # A killed process needs a CPU to exit.
+    # A killed process needs a CPU to exit.
+    wait_until(programs_ended, what="the end of the programs")
     assert not Path("out").exists()
 
 

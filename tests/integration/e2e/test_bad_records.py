@@ -15,7 +15,9 @@ from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
 ROWS = [f"{number},{'n/a' if number % 50 == 7 else number}" for number in range(200)]
-ROWS[60] = "60"  # The reader rejects this row; the map function rejects those with n/a.
+
+# The reader rejects this row; the map function rejects those with n/a.
+ROWS[60] = "60"
 
 
 def prices(row: dict[str, str]) -> Iterator[tuple[str, int]]:

@@ -8,7 +8,8 @@ import pytest
 
 from tests.support.docs.documentation import FIRST_PAGES, INSTALL, PAGES, RECIPES, ROOT, SERVER_PAGES, read
 
-pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
+# A page has up to 30 commands, and the machine may be busy.
+pytestmark = pytest.mark.timeout(900)
 
 # These pages start clusters or install packages, for features that have tests of their own.
 SLOW_PAGES = (

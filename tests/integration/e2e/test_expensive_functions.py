@@ -114,7 +114,8 @@ def fetch_blocking(line: str) -> Any:
 def test_requests_are_concurrent_and_each_slot_sets_up_once(
     cluster: LocalCluster, service: Service, tmp_path: Path
 ) -> None:
-    service.gate = threading.Barrier(20, timeout=60)  # No request is answered until 20 are open.
+    # No request is answered until 20 are open.
+    service.gate = threading.Barrier(20, timeout=60)
     params = {"url": service.url, "loads": tmp_path / "loads"}
     job, files = Job(map=Fetch, concurrency=20, output_format="jsonl"), numbers(tmp_path, files=24, each=10)
     cluster.client.submit(job, input=files, output=tmp_path / "out", params=params, slots_max=1, mappers=12).wait()
@@ -234,5 +235,6 @@ def test_rate_limit_holds_through_retries_and_lost_workers_and_leaders(
     cluster.start_missing()
     assert list(open_output(tmp_path / "out")) == doubled(600)
     assert max(Counter(number for _, number in service.requests).values()) > 1, "repeated calls are part of the test"
-    for seconds in (1, 3):  # A process that waits for a CPU delays its whole reservation.
+    # A process that waits for a CPU delays its whole reservation.
+    for seconds in (1, 3):
         assert service.peak(seconds) <= rate * seconds + SLOTS * (1 + rate * 0.05)

@@ -6,7 +6,8 @@ import pytest
 
 from tests.support.docs.documentation import FIRST_PAGES, read
 
-pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
+# A page has up to 30 commands, and the machine may be busy.
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)

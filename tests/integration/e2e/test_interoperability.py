@@ -147,7 +147,8 @@ def _arrow_name(shape: Any) -> str:
 @pytest.mark.parametrize("kind", WITHOUT_NONE)
 def test_json_lines_round_trip_through_other_libraries(tmp_path: Path, kind: str) -> None:
     """Types that JSON lacks are written as ISO 8601 or decimal strings."""
-    two, one = VALUES[kind]  # Polars and Arrow infer types from the first part.
+    # Polars and Arrow infer types from the first part.
+    two, one = VALUES[kind]
     directory = write_output(tmp_path / "out", JsonLines(), [one, [], two, [None]])
     expected = [value if isinstance(value, bool | int | float) else text_of(value) for value in [*one, *two]]
     texts = [line for part in sorted(directory.glob("part-*")) for line in part.read_text().split("\n") if line]
@@ -158,7 +159,8 @@ def test_json_lines_round_trip_through_other_libraries(tmp_path: Path, kind: str
     found = duckdb.sql(f"select value from read_json('{parts}', columns={columns})").fetchall()
     assert [json.loads(value) if value else None for (value,) in found] == [*expected, None]
     assert pl.read_ndjson(parts)["value"].to_list() == [*expected, None]
-    if kind != "int of any size":  # pandas rejects these, and Arrow converts them to floats.
+    # pandas rejects these, and Arrow converts them to floats.
+    if kind != "int of any size":
         frames = [pd.read_json(part, lines=True, dtype=False) for part in sorted(directory.glob("part-*"))]
         values = [value for frame in frames if len(frame) for value in frame["value"].tolist()]
         assert values[:-1] == expected
@@ -201,7 +203,8 @@ def test_output_iteration_preserves_types(tmp_path: Path, shape: Any, kind: str)
     """Regression test: `for word, count in output` yielded strings, or raw bytes for Parquet."""
     one, two = VALUES[kind]
     parts = [[], one, two]
-    if isinstance(shape, Csv) and kind == "list":  # Each element is a field, and rows must be equally long.
+    # Each element is a field, and rows must be equally long.
+    if isinstance(shape, Csv) and kind == "list":
         parts = [one, [[2.5, 1]]]
     elif not (isinstance(shape, Csv) and isinstance(one[0], tuple)):
         parts.append([None])

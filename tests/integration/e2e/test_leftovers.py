@@ -15,7 +15,8 @@ def test_submitted_job_deletes_the_directories_of_a_stale_setup(tmp_path: Path) 
     output = tmp_path / "out"
     commit = make_commit(output)
     set_up(commit)
-    commit.delete_sentinel()  # As if the cleanup had run before the setup's first mkdir.
+    # As if the cleanup had run before the setup's first mkdir.
+    commit.delete_sentinel()
     assert beside(output)
     with LocalCluster(masters=1, workers=1, slots=1, settings=LONG_LEASES) as cluster:
         handle = cluster.client.submit(jr.Job(map=lambda item: [(item, 1)]), items=["a"], output=output)

@@ -114,7 +114,8 @@ def whole_group(client: Client) -> ClusterInfo | None:
 
 def wait_healthy(client: Client) -> list[MasterInfo]:
     """Wait for a full group and return its masters, leader first."""
-    seen: list[MasterInfo] = []  # Keep the successful poll's result; on a busy machine the next may differ.
+    # Keep the successful poll's result; on a busy machine the next may differ.
+    seen: list[MasterInfo] = []
 
     def is_whole() -> bool:
         info = whole_group(client)
@@ -167,7 +168,8 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
 
         if order == "both at once":
             three.kill(blank.id)
-            shutil.copy(three.files / "cluster.json", three.machine(blank.id))  # As configuration management would.
+            # As configuration management would.
+            shutil.copy(three.files / "cluster.json", three.machine(blank.id))
             three.start(blank.id)
             wait_until(lambda: three.log_of(blank.id).count("listens on"), what="the master, with the first files")
             assert {one.member for one in wait_healthy(client)} == {one.member for one in masters}
@@ -178,7 +180,8 @@ def test_master_restored_from_disk_image_is_rejected(three: Machines) -> None:
     with Client.from_dir(three.files) as client:
         _, restored, other = wait_healthy(client)
         three.kill(restored.id)
-        with pytest.raises(SpecError, match="runs at"):  # A cluster running elsewhere must not be bootstrapped here.
+        # A cluster running elsewhere must not be bootstrapped here.
+        with pytest.raises(SpecError, match="runs at"):
             Recovery(three.machine(restored.id))
         image = three.home / "image"
         shutil.copytree(three.machine(restored.id), image)

@@ -153,7 +153,8 @@ def test_personal_token_cannot_act_as_a_daemon(team: Team) -> None:
         async with session.client as http, http.post(session.url(team.worker, "/blocks")) as response:
             assert response.status == 401
         connection = await team.connect(token)
-        with pytest.raises(Denied, match="needs the cluster token"):  # Masters have a fast path for this request.
+        # Masters have a fast path for this request.
+        with pytest.raises(Denied, match="needs the cluster token"):
             await connection.call(OperationRequest(0, 1, 0, Transact([], [], [])), 60)
         await connection.close()
 

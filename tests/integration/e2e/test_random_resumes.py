@@ -106,7 +106,8 @@ class Project:
 
     def write(self, name: str, content: object) -> None:
         (self.path / name).write_text(str(content))
-        if name.endswith(".py"):  # Python would miss an edit of the same size within the same second.
+        # Python would miss an edit of the same size within the same second.
+        if name.endswith(".py"):
             Path(importlib.util.cache_from_source(self.path / name)).unlink(missing_ok=True)
 
     def set_constant(self, value: int) -> None:
@@ -204,7 +205,8 @@ def test_resumed_run_equals_a_fresh_run_after_a_random_change(tmp_path: Path, se
     in_map = chance.sample(sorted(SOURCES), 2)
     in_reduce = chance.sample(sorted(SOURCES), 1)
     project.fields |= {
-        "imports": "import pyarrow.parquet as pq" if "pq." in str(in_map + in_reduce) else "",  # It is slow.
+        # It is slow.
+        "imports": "import pyarrow.parquet as pq" if "pq." in str(in_map + in_reduce) else "",
         "fills_cache": chance.random() < 0.5,
         "key": chance.choice(KEYS),
         "map_terms": " + ".join(in_map),

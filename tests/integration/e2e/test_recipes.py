@@ -306,7 +306,8 @@ def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
         "AIRFLOW__CORE__DAGS_ARE_PAUSED_AT_CREATION": "false",
         "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
         "AIRFLOW__CORE__PARALLELISM": "1",
-        "AIRFLOW__SCHEDULER__USE_JOB_SCHEDULE": "false",  # There is no file for today.
+        # There is no file for today.
+        "AIRFLOW__SCHEDULER__USE_JOB_SCHEDULE": "false",
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -340,7 +341,8 @@ def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     Path("assets.py").write_text(with_kill(block("dagster.md", "python"), scheduler_home))
     tags = json.dumps({"dagster/partition": "2026-12-14"})
     subprocess.run(["dagster", "job", "launch", "-f", "assets.py", "-j", "daily_sales", "--tags", tags], check=True)
-    with daemon("dagster-daemon", "run", "-f", "assets.py"):  # It takes the run from the queue.
+    # It takes the run from the queue.
+    with daemon("dagster-daemon", "run", "-f", "assets.py"):
         query = "SELECT status FROM runs WHERE status IN ('SUCCESS', 'FAILURE')"
         assert wait_for_run(scheduler_home / "history/runs.db", query) == "SUCCESS"
     check_retry_added_nothing(scheduler_home)

@@ -401,9 +401,11 @@ def test_cluster_reuses_work_from_any_worker_until_gc_or_commit(home: Home, clus
     assert "deleted: job " in home.run("gc", "results/out", "--delete")[0]
     assert "nothing to reuse" in home.run(*words, "--resume", status=1)[1]
     holder = max(range(2), key=lambda at: len(list(cluster.directory.glob(f"worker-{at}/finished/*/*"))))
-    cluster.client.drain_worker(holder)  # The other worker must fetch its work.
+    # The other worker must fetch its work.
+    cluster.client.drain_worker(holder)
     home.edit("sun(number", "sum(number")
-    home.run(*words, "--limit", 1)  # A trial of the fix must not discard the work.
+    # A trial of the fix must not discard the work.
+    home.run(*words, "--limit", 1)
     assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume", "--mode", "overwrite")[1]
     assert (home.calls, home.totals) == (sorted([0, *range(FILES), *range(FILES)]), TOTALS)
     wait_until(lambda: not any(cluster.directory.glob(f"worker-{1 - holder}/finished/*")), what="the deletion")

@@ -31,7 +31,8 @@ def frequent_switches() -> Iterator[None]:
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-4)
     thresholds = gc.get_threshold()
-    gc.set_threshold(700)  # As in a user's program: tests/conftest.py makes collections rare.
+    # As in a user's program: tests/conftest.py makes collections rare.
+    gc.set_threshold(700)
     gc.callbacks.append(yield_thread)
     yield
     gc.callbacks.remove(yield_thread)

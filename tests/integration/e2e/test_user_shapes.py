@@ -158,7 +158,8 @@ def test_values_can_be_consumed_incrementally() -> None:
 
     def steps(key: Any, values: Any) -> Any:
         first, some = next(values), list(islice(values, 2))
-        values = iter(values)  # From here on, the iterator may be exhausted twice.
+        # From here on, the iterator may be exhausted twice.
+        values = iter(values)
         while more := list(islice(values, 2)):
             some += more
         yield key, [first, *some]

@@ -150,7 +150,8 @@ def total(word: str, counts: Iterator[int]) -> Iterator[tuple[str, int]]:
         ({"reduce": jr.Sum()}, {"reducers": 3}, 3),
         ({"reduce": jr.Sum(), "partition": lambda word, reducers: 0}, {}, 4),
         ({"reduce": jr.Sum(), "partition": jr.TotalOrder()}, {}, 4),
-        ({"reduce": total}, {}, 4),  # It may be slow, however small its input.
+        # It may be slow, however small its input.
+        ({"reduce": total}, {}, 4),
     ],
 )
 def test_number_of_parts(tmp_path: Path, given: dict[str, Any], options: dict[str, Any], parts: int) -> None:

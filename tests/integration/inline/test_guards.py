@@ -85,7 +85,9 @@ class AsyncFlakyGenerator(FlakyGenerator):
             await asyncio.sleep(0)
 
 
-TRIES = 3 * 7 + 5  # The even numbers and 3 take three tries.
+# The even numbers and 3 take three tries.
+TRIES = 3 * 7 + 5
+
 SOURCES: dict[str, Callable[[], jr.Dataset[Row]]] = {
     "records": lambda: jr.from_items(ROWS),
     "table": lambda: jr.from_arrow(pa.Table.from_pylist(ROWS)),

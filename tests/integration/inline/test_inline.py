@@ -37,8 +37,10 @@ def test_later_step_has_one_task_per_part() -> None:
     [
         ("text", [{1}, {2}], "cannot be written as text"),
         ("lines", ["a\nb", "c"], "contains a newline"),
-        ("parquet", [1, "a"], "one type"),  # Each value is in a separate part.
-        ("parquet", [2**53 + 1, 0.5], "is not a value of type float"),  # The first part is rewritten.
+        # Each value is in a separate part.
+        ("parquet", [1, "a"], "one type"),
+        # The first part is rewritten.
+        ("parquet", [2**53 + 1, 0.5], "is not a value of type float"),
     ],
 )
 def test_output_unsupported_by_format_is_rejected(output_format: Any, values: list[Any], message: str) -> None:

@@ -89,7 +89,8 @@ def test_joins_agree_with_duckdb(keys: str, how: Any, left: str) -> None:
 def test_bitmap_is_exact_at_and_beyond_its_ends(low: int, span: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_filters, "_SLICE_ROWS", 100)
     wanted = [low, low + 9, low + span - 1]
-    nearby = np.arange(-200, 200) + np.int64(low)  # These wrap around at the ends of int64.
+    # These wrap around at the ends of int64.
+    nearby = np.arange(-200, 200) + np.int64(low)
     large = jr.from_arrow(pa.table({"id": nearby}))
     found, counters = run(large.join(jr.from_arrow(pa.table({"id": wanted})), "id", broadcast=False))
     assert sorted(found["id"].to_pylist()) == wanted

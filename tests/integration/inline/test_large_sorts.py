@@ -17,7 +17,8 @@ REDUCERS = 8
 def test_thinned_sample_gives_even_parts_in_stable_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table = pa.table({"key": np.random.default_rng(1).integers(0, 5_000, ROWS) ** 2, "row": np.arange(ROWS)})
     pq.write_table(table, tmp_path / "in.parquet", row_group_size=ROWS // 16)
-    monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 0)  # One task would sort a small table.
+    # One task would sort a small table.
+    monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 0)
     assert "sort-cuts" not in str(read_parquet(tmp_path / "in.parquet").sort("key").explain())
     monkeypatch.setattr(estimates, "LARGE_INPUT_BYTES", 1_000)
     dataset = read_parquet(tmp_path / "in.parquet").sort("key")

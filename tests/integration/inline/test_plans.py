@@ -118,7 +118,8 @@ def test_plan_is_compiled_once_for_a_run(tmp_path: Path) -> None:
     with mock.patch.object(deferred, "compile_plan", wraps=deferred.compile_plan) as compile_plan:
         job = jr.read_csv(tmp_path / "in.csv", incremental=True).to_job(jr.Delta(mode="append"))
         (tmp_path / "in.csv").write_text("n\n1\n")
-        for _ in range(2):  # The second run has nothing new.
+        # The second run has nothing new.
+        for _ in range(2):
             job.run(output=tmp_path / "table", reducers=2, inline=True)
     assert compile_plan.call_count == 1
 

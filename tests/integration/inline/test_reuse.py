@@ -358,7 +358,8 @@ def test_task_that_reads_too_many_files_is_not_reused_unless_they_are_its_input(
     monkeypatch.setattr(opened_files, "FILES_MAX", 3)
     read_all = "sum(len(pathlib.Path(f'in/{number}.txt').read_text()) for number in range(LIMIT))"
     fail_in_reduce(project, "int(number)", read_all, "import random", "import pathlib; LIMIT = 4")
-    assert project.resume().reused == ALL_MAPS  # Each task has one of the four as its input.
+    # Each task has one of the four as its input.
+    assert project.resume().reused == ALL_MAPS
     project.write("in/4.txt", "")
     fail_in_reduce(project, "int(number)", read_all, "import random", "import pathlib; LIMIT = 5", input="in/[0-3].txt")
     project.resume(input="in/[0-3].txt")
@@ -804,7 +805,8 @@ def test_checkpoint_that_others_can_write_is_signed(project: Project, checkpoint
     store = checkpoint_store(canonical_url(checkpoint))
     [lineage] = store.lineages(scope_of(options["user"]))
     block = next(f"{lineage}/{name}" for name in sorted(store.names(lineage)) if name.endswith(".0"))
-    store.write(block, [store.read(block)[:-64], b"0" * 64])  # The block is intact, so only its signature can tell.
+    # The block is intact, so only its signature can tell.
+    store.write(block, [store.read(block)[:-64], b"0" * 64])
     assert project.resume(own, **options).reused["map"] == ALL_MAPS["map"] - 1
 
 
@@ -902,7 +904,8 @@ def test_named_output_of_reused_maps_is_written_once_in_its_current_format(proje
     assert project.resume().reused == {"map": 4, "reduce": 2, "map.named": 2}
     project.edit("'csv'", "'jsonl'")
     assert project.resume().reused == {"map": 4, "reduce": 0, "map.named": 0}
-    project.write("in/+first.txt", "a 100\n")  # A task's number selects the part that gets its rows.
+    # A task's number selects the part that gets its rows.
+    project.write("in/+first.txt", "a 100\n")
     assert project.resume().reused == {"map": 0, "reduce": 0, "map.named": 0}
 
 
@@ -1110,7 +1113,8 @@ def test_native_library_that_is_loaded_by_its_path_is_compared(project: Project)
 
 @pytest.mark.parametrize("change", ["larger splits", "fewer files", "more files", "shifted splits"])
 def test_regrouped_copy_keeps_all_rows(project: Project, monkeypatch: pytest.MonkeyPatch, change: str) -> None:
-    monkeypatch.setattr("jobrunner.engine.planner.build.is_local", lambda url: False)  # Only remote copies regroup.
+    # Only remote copies regroup.
+    monkeypatch.setattr("jobrunner.engine.planner.build.is_local", lambda url: False)
     project.write("flow.py", "import jobrunner as jr\njob = jr.read_csv('csv').to_job(jr.Parquet(partition_by='day'))")
 
     def deliver(number: int) -> None:

@@ -57,7 +57,8 @@ class AutoscaledRay:
             return probe.connect_ex((host, int(port))) == 0
 
     def close(self) -> None:
-        self._process.send_signal(signal.SIGTERM)  # It stops its own children.
+        # It stops its own children.
+        self._process.send_signal(signal.SIGTERM)
         try:
             self._process.wait(30)
         except subprocess.TimeoutExpired:

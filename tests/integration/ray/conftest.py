@@ -20,10 +20,12 @@ def new_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
         # docs/reference/ray.md asks for this, so that nodes survive without their head.
         patch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "3600")
-        patch.setenv("RAY_worker_niceness", "0")  # The other tests would starve Ray's actors.
+        # The other tests would starve Ray's actors.
+        patch.setenv("RAY_worker_niceness", "0")
         patch.setenv("RAY_enable_worker_prestart", "0")
         yield
-        os.environ.pop("RAY_AUTH_MODE", None)  # Ray's test cluster has set it to the default.
+        # Ray's test cluster has set it to the default.
+        os.environ.pop("RAY_AUTH_MODE", None)
 
 
 @pytest.fixture(scope="package")

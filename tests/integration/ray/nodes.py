@@ -42,7 +42,8 @@ class Nodes:
 
     def add(self) -> None:
         self.nodes.append(self.ray.add_node(wait=False, **self._options))
-        self.ray._wait_for_node(self.nodes[-1], _START_S)  # `wait` would time out after 30 s.
+        # `wait` would time out after 30 s.
+        self.ray._wait_for_node(self.nodes[-1], _START_S)
 
     def alive(self) -> set[str]:
         return {node["NodeID"] for node in self.ray.global_state.node_table() if node["Alive"]}

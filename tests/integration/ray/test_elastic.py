@@ -59,7 +59,8 @@ def test_masters_share_nodes_if_others_are_too_small(nodes: Nodes, tmp_path: Pat
 @pytest.fixture
 def first_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """An environment without a token or a running Ray. Yields its temporary directory."""
-    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Short, because Ray's sockets are created under it.
+    # Short, because Ray's sockets are created under it.
+    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))
     monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("TMPDIR", str(temporary))

@@ -62,7 +62,8 @@ def processes_of(home: Path) -> list[int]:
 def is_clean(home: Path) -> bool:
     try:
         return not [*home.glob("nodes/*/*"), *home.glob(".out*")]
-    except FileNotFoundError:  # A directory was deleted during the search.
+    except FileNotFoundError:
+        # A directory was deleted during the search.
         return False
 
 

@@ -25,7 +25,8 @@ def running(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> RayCluste
     cluster = RayCluster(home, nodes.address, masters=3, workers=2, settings=settings)
     found = cluster.up()
     assert "warning" not in found.stderr
-    return cluster  # No teardown: the last test kills Ray's head, and the daemons exit with their nodes.
+    # No teardown: the last test kills Ray's head, and the daemons exit with their nodes.
+    return cluster
 
 
 @pytest.fixture
@@ -35,7 +36,8 @@ def cluster(running: RayCluster) -> RayCluster:
 
 
 def master_nodes(cluster: RayCluster) -> list[str | None]:
-    time.sleep(2)  # Each call connects to Ray, which is expensive.
+    # Each call connects to Ray, which is expensive.
+    time.sleep(2)
     return [actor.get("node") for actor in cluster.status()["ray"]["actors"] if "-master-" in actor["name"]]
 
 
@@ -82,7 +84,8 @@ def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> No
     follower = 0
     cluster.run("masters", "transfer", "1")
     directory = cluster.home_of(cluster.actor("master-0")["node"], "master-0")
-    shutil.rmtree(directory, ignore_errors=True)  # Daemons are still writing to it.
+    # Daemons are still writing to it.
+    shutil.rmtree(directory, ignore_errors=True)
     wait_until(lambda: cluster.members()[follower] != before[follower], timeout_s=60, what="a new member")
     cluster.wait_healthy()
     cluster.submit().check()
@@ -140,14 +143,17 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
     node = actor["node"]
     nodes.remove(node)
     wait_until(gone([actor["actor_pid"], actor["pid"]]), timeout_s=60, what="the node's processes to exit")
-    survivor = cluster.start_by_hand(node, follower)  # Simulate a master that survived its node.
+    # Simulate a master that survived its node.
+    survivor = cluster.start_by_hand(node, follower)
     try:
         nodes.add()
-        survivor.wait(120)  # It exits on learning that it was replaced.
+        # It exits on learning that it was replaced.
+        survivor.wait(120)
         cluster.wait_healthy()
         assert not cluster.is_listed(follower, survivor.pid)
         again = cluster.start_by_hand(node, follower)
-        assert again.wait(60) == 5  # It can never rejoin.
+        # It can never rejoin.
+        assert again.wait(60) == 5
     finally:
         survivor.kill()
     wait_until(lambda: is_spread(cluster), timeout_s=120, what="a master on the new node")
@@ -187,7 +193,8 @@ def test_two_nodes_with_notice_are_vacated_before_their_deadline(cluster: RayClu
         nodes.drain(node, seconds=150)
     draining = set(cluster.status()["ray"]["draining_nodes"])
     assert draining <= leaving
-    assert draining >= leaving & nodes.alive()  # Ray stops a draining node as soon as it has been vacated.
+    # Ray stops a draining node as soon as it has been vacated.
+    assert draining >= leaving & nodes.alive()
 
     def are_replaced() -> bool:
         return {before[0], before[1]}.isdisjoint(master.member for master in cluster.info().masters)

@@ -58,7 +58,8 @@ def test_job_drains_before_the_time_limit_and_resumes(
 
     job = slurm.submit(*arguments, nodes=nodes)
     wait_until(lambda: len(gate.pids("map")) == nodes * CPUS, timeout_s=150, what="a map in each slot")
-    slurm.run("scontrol", "update", f"JobId={job}", "EndTime=now+180")  # Slurm's next check, within 30 s, warns.
+    # Slurm's next check, within 30 s, warns.
+    slurm.run("scontrol", "update", f"JobId={job}", "EndTime=now+180")
     wait_until(lambda: "the time limit is near" in slurm.output(job), timeout_s=120, what="Slurm's warning")
     poll(lambda: is_draining(slurm), timeout_s=120, what="the drain")
     gate.open("map")

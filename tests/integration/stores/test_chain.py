@@ -28,7 +28,10 @@ from tests.support.stores.databases import Db
 from tests.support.stores.postgres import postgres
 
 VICTIMS = ("submitter", "worker", "leader", "publisher")
-INLINE_SHARE = 0.75  # Of the steps without a victim. They take much less CPU time.
+
+# Of the steps without a victim. They take much less CPU time.
+INLINE_SHARE = 0.75
+
 COLUMNS = ("id", "shop", "cents", "updated")
 
 
@@ -120,7 +123,8 @@ class Pipeline:
 def _loudly(step: Callable[[], None]) -> None:
     try:
         step()
-    except jr.JobrunnerError as error:  # `Process` would not print it.
+    except jr.JobrunnerError as error:
+        # `Process` would not print it.
         raise AssertionError from error
 
 
@@ -152,7 +156,8 @@ class Saboteur:
         for path in armed if victim == "publisher" else ():
             path.write_text("kill")
         with Process(partial(_loudly, step)) as submitter:
-            time.sleep(self._chance.uniform(0, 1.5) * self._usual_s)  # A new process also has to import.
+            # A new process also has to import.
+            time.sleep(self._chance.uniform(0, 1.5) * self._usual_s)
             if victim == "worker":
                 self._cluster.kill_worker(self._chance.randrange(2))
             elif victim == "leader":

@@ -40,7 +40,8 @@ def test_map_only_job_on_a_store_resumes(
 
     def run(cache: str, *words: str) -> subprocess.CompletedProcess[str]:
         env = os.environ | store.env | {"XDG_CACHE_HOME": str(tmp_path / (cache if uses_checkpoint else "cache"))}
-        env["XDG_CONFIG_HOME"] = str(tmp_path / "config")  # Both machines have the key of the checkpoint.
+        # Both machines have the key of the checkpoint.
+        env["XDG_CONFIG_HOME"] = str(tmp_path / "config")
         argv = [sys.executable, "-m", "jobrunner", *words]
         return subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False)
 

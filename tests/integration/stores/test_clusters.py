@@ -22,7 +22,8 @@ from tests.support.stores.jobs import expected, files, make_commit, seen_by_read
 from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before
 from tests.support.stores.servers import KEY, SECRET, StoreServer
 
-ROUNDS = 12  # Without the lock, both win in a third of the rounds.
+# Without the lock, both win in a third of the rounds.
+ROUNDS = 12
 
 
 def store_at(endpoint: str, kind: type[S3Store] = S3Store) -> ObjectStore:

@@ -64,7 +64,8 @@ def test_small_copy_writes_one_file_to_each_partition(proxy: Proxy, url: str, tm
         pq.write_table(SALES, tmp_path / f"{name}.parquet")
     sales = jr.read_parquet(tmp_path)
     options = {"inline": True, "slots": 2, "settings": {"input.split_bytes": 1024}}
-    for dataset, files in ((sales, DAYS), (sales.map(dict), 2 * DAYS)):  # A function may not be deterministic.
+    # A function may not be deterministic.
+    for dataset, files in ((sales, DAYS), (sales.map(dict), 2 * DAYS)):
         dataset.write_parquet(f"{url}-{files}", partition_by=["day"], **options)
         output = jr.open_output(f"{url}-{files}")
         assert (len(output._manifest.parts), len(list(output))) == (files, 2 * DAYS)
@@ -85,7 +86,8 @@ def test_unchanged_table_is_not_searched_for_the_mark(proxy: Proxy, url: str) ->
     jr.from_arrow(SALES).write_delta(url, inline=True)
     requests = record(proxy)
     jr.from_arrow(SALES).write_delta(url, mode="append", inline=True)
-    assert count(requests, r"^GET .*_delta_log/0+\.json") <= 4  # Each load reads it twice.
+    # Each load reads it twice.
+    assert count(requests, r"^GET .*_delta_log/0+\.json") <= 4
 
 
 @pytest.mark.extended

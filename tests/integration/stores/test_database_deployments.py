@@ -90,7 +90,8 @@ def test_subscriber_follows_overwrites_and_gets_no_new_table(db: Db, server: Pos
             DatabaseCommitter(running).publish(winners)
         run_job(db.plan(4, "overwrite"))
         wait_until(lambda: replica.lines() == db.lines(), what="the subscriber")
-    run_job(db.plan(5, table="new"))  # No subscriber is left.
+    # No subscriber is left.
+    run_job(db.plan(5, table="new"))
 
 
 @pytest.mark.extended

@@ -342,7 +342,8 @@ def test_submitter_and_workers_find_the_password_themselves(url, server, tmp_pat
         status = cluster.client.submit(job, output=tmp_path / "out").wait()
         assert len(list(jr.open_output(tmp_path / "out"))) == 3, status
         assert files_containing(cluster.directory, b"hunter2") == []
-    assert rows.count() == 3  # An embedded cluster inherits the variable.
+    # An embedded cluster inherits the variable.
+    assert rows.count() == 3
 
 
 RESUMED = """

@@ -89,7 +89,8 @@ def server() -> Iterator[Postgres]:
 @pytest.fixture(params=["postgresql", "sqlite"])
 def db(request: pytest.FixtureRequest, tmp_path: Path) -> Db:
     db = new_database(request.param, tmp_path, lambda: request.getfixturevalue("server"))
-    if not db.is_sqlite:  # No value may depend on these.
+    # No value may depend on these.
+    if not db.is_sqlite:
         name = db.url.rpartition("/")[2]
         settings = ("TimeZone = 'America/Lima'", "DateStyle = 'ISO, DMY'", "array_nulls = off")
         db.run(*(f"ALTER DATABASE {name} SET {setting}" for setting in settings))

@@ -31,7 +31,9 @@ OPTIONS: dict[str, Any] = {"inline": True, "mappers": 1, "settings": {"output.re
 SALES = [{"cents": 1, "year": 2025}, {"cents": 2, "year": 2026}]
 
 Run = Callable[[], object]
-Scenario = Callable[[str], tuple[Run, Run]]  # Fills a directory, and returns the run and a reader of its result.
+
+# Fills a directory, and returns the run and a reader of its result.
+Scenario = Callable[[str], tuple[Run, Run]]
 
 
 class Outage:

@@ -140,7 +140,8 @@ def test_content_encoding_loses_no_rows(shared: StoreTestbed) -> None:
     data = gzip.compress(b"id\n" + b"".join(b"%d\n" % number for number in range(200_000)), compresslevel=1)
     url = put_encoded(shared, data, "gzip")
     assert jr.read_csv(url).count(inline=True, settings={"input.split_bytes": 100_000}) == 200_000
-    if not shared.replaces:  # Our own fake of GCS keeps no encoding.
+    # Our own fake of GCS keeps no encoding.
+    if not shared.replaces:
         with pytest.raises(jr.JobrunnerError, match="Content-Encoding deflate"):
             jr.read_text(put_encoded(shared, zlib.compress(b"tea"), "deflate")).count(inline=True)
 

@@ -84,7 +84,8 @@ def test_globs_find_no_unfinished_or_replaced_part(
         pl.DataFrame({"key": ["monday"], "value": [1]}).write_parquet(file)
     for key in ("old", "new"):
         before = read()
-        after = ["monday"] if kind == "manifest" else ["monday", key]  # Only the manifest lists such parts.
+        # Only the manifest lists such parts.
+        after = ["monday"] if kind == "manifest" else ["monday", key]
         for name in BEFORE + AFTER:
             (points / name).write_text("pause")
         (tmp_path / key).write_text(key)

@@ -250,7 +250,8 @@ def test_input_has_version_and_block_locations(
     assert extents == [(0, BLOCK_BYTES, 2), (BLOCK_BYTES, 2 * BLOCK_BYTES, 2), (2 * BLOCK_BYTES, len(data), 2)]
     job = Job(map=str.split, reduce=Count())
     built = prepare_job(make_request(job, input=url, output=tmp_path / "o"), checked_settings({}), slots=lambda: 4)
-    assert not built.submit.stages[0].locations  # A tiny job may run anywhere.
+    # A tiny job may run anywhere.
+    assert not built.submit.stages[0].locations
 
 
 def test_default_cluster_comes_from_configuration(hdfs: MiniHdfs, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -348,7 +348,8 @@ def test_files_without_rows_are_recorded_and_old_ones_stay_closed(site: Site) ->
         return site.write(jr.read_parquet(site.landing, incremental=True).filter(jr.col("n") > 0))
 
     site.put("empty.parquet", "")
-    assert load() == "nothing new"  # No table can be created without columns.
+    # No table can be created without columns.
+    assert load() == "nothing new"
     pq.write_table(pa.table({"n": [1]}), f"{site.landing}/a.parquet")
     assert load() == "committed"
     status = os.stat(f"{site.landing}/a.parquet")

@@ -54,5 +54,6 @@ def test_server_is_trusted_only_through_its_ca_and_name(
     with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
         connect("localhost").cat_file("test/a")
 
-    bundle.write_text("")  # A new connection does not parse the bundle again.
+    # A new connection does not parse the bundle again.
+    bundle.write_text("")
     assert trusting.cat_file("test/a") == b"tea"

@@ -120,7 +120,8 @@ def test_compaction_adds_no_rows(chain: Chain) -> None:
     chain.compact()
     assert chain.load() == chain.load() == [1, 2, 3, 5] and chain.clean.version() == 2
     chain.append(6)
-    chain.expire()  # The quiet run has recorded the compaction.
+    # The quiet run has recorded the compaction.
+    chain.expire()
     assert chain.load() == [1, 2, 3, 5, 6]
 
 

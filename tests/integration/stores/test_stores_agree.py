@@ -101,7 +101,8 @@ def test_staged_file_is_released_once(store: ObjectStore, path: str, size: int, 
         return
     head = store.head(target)
     assert head is not None and (head.bytes, head.metadata) == (size, {"jr-job": "j"})
-    store.withdraw(sink.staged)  # Cleanup also withdraws winners.
+    # Cleanup also withdraws winners.
+    store.withdraw(sink.staged)
     assert store.head(target) is not None
     store.delete(target)
     with pytest.raises(consumed):

@@ -134,7 +134,8 @@ def test_abort_fences_zombie(lake: Lake, step: str, mode: str) -> None:
         zombie.resume()
         assert zombie.wait() == (0 if is_committed else 3)
     if mode == "error" and not is_committed:
-        lake.write(OLD, "error", partition_by=["day"])  # The aborted job is not in the way.
+        # The aborted job is not in the way.
+        lake.write(OLD, "error", partition_by=["day"])
     assert lake.rows() == in_order(AFTER[mode] if is_committed else OLD)
     lake.assert_clean()
 
@@ -496,7 +497,8 @@ def test_repeat_of_killed_publisher_commits_once(lake: Lake, step: str, mode: st
     assert (found is None) == step.endswith("loaded")
     report = found.report if found else end_of(lake.submit(mode, partition_by=["day"], key="night").run(NEW))
     assert (report.rows_inserted, report.table_version) == (2, version_of(lake))
-    assert as_repeat(end_of(first)) == as_repeat(report)  # Its masters were only paused.
+    # Its masters were only paused.
+    assert as_repeat(end_of(first)) == as_repeat(report)
     assert lake.rows() == in_order(AFTER[mode]) and version_of(lake) == report.table_version
     lake.assert_clean()
 

@@ -302,7 +302,8 @@ def test_loaded_table_outlives_its_credentials(delta: Gateway, tmp_path: Path, m
     snapshot = load_snapshot(jr.Delta().open_sink().address(delta.lake.name))
     file.write_text(profile.format("renewed", SECRET))
     delta.proxy.inject(Fault(deliveries=0, answer=400), lambda one: "renewed" not in str(one.headers), times=ALWAYS)
-    with pytest.raises(Exception, match="InvalidAccessKeyId"):  # The server knows only the first key.
+    # The server knows only the first key.
+    with pytest.raises(Exception, match="InvalidAccessKeyId"):
         snapshot.version_of("name")
 
 
@@ -375,7 +376,8 @@ def append_despite_faults(rest: Gateway, appends: int, directory: Path) -> list[
     killed = len(list(directory.glob("points-*/*.[0-9]*")))
     proxy.heal()
     print(f"{appends} appends, {killed} publishers killed, requests: {dict(sorted(counts.items()))}")
-    assert killed >= appends // 4  # After an error, a publisher does not reach the last failpoint.
+    # After an error, a publisher does not reach the last failpoint.
+    assert killed >= appends // 4
     rows = [row for append in range(appends) for row in rows_of(append)]
     assert_intact(lake, rows)
     assert lake.version() == appends

@@ -56,7 +56,8 @@ def test_workers_delete_the_result_of_a_killed_client_after_its_job(root: str, t
         directory.put(path, b"kept")
     settings = SETTINGS | {"output.temporary_url": root, "output.temporary_ttl_ms": 3000}
     with cluster_for(tmp_path, settings, masters=1, workers=1) as cluster:
-        cluster.kill_worker()  # With so short a limit, a sweep could come before the job is submitted.
+        # With so short a limit, a sweep could come before the job is submitted.
+        cluster.kill_worker()
         with subprocess.Popen([sys.executable, "-c", WAITING_CLIENT, tmp_path / "go", cluster.directory]) as client:
             wait_until(cluster.client.jobs, what="the submission")
             client.kill()

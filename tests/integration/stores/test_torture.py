@@ -76,7 +76,8 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
         status = handle.ended(120, cleanup=True)
         torn.check_output(status)
 
-        if point == "commit.setup.before":  # A kill between reservation and marker leaks an upload until gc.
+        # A kill between reservation and marker leaks an upload until gc.
+        if point == "commit.setup.before":
             torn.faults.arm("commit.setup.after", "pause")
             torn.cluster.resume([slot])
             assert torn.faults.wait_paused("commit.setup.after") == slot

@@ -57,7 +57,9 @@ def test_event_stream_resumes_on_another_master(cluster: WebCluster) -> None:
     cluster.ask(f"jobs/{job}/kill", {"reason": "<b>enough</b>"}, master=2)
     with events(cluster, 1, last) as stream:
         until(stream, job, "killed")
-    with events(cluster, 2, last, f"?job={job}") as stream:  # This master has not been tracking changes.
+
+    # This master has not been tracking changes.
+    with events(cluster, 2, last, f"?job={job}") as stream:
         assert next(stream)[0] == "reset"
         assert next(stream)[0] == "history"
 
@@ -73,4 +75,5 @@ def test_last_surviving_master_still_lists_jobs(cluster: WebCluster) -> None:
         status, problem, headers = cluster.ask("jobs?fresh=true", master=1)
         assert (status, problem["kind"], headers["retry-after"]) == (503, "Unavailable", "1")
     finally:
-        cluster.cluster.start_missing()  # Other tests need them.
+        # Other tests need them.
+        cluster.cluster.start_missing()

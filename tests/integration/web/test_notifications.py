@@ -74,7 +74,8 @@ def check_webhooks(receiver: Receiver, good: str, bad: str) -> None:
 def check_lineage(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
     """Check that each event matches what the official client would send for the same job."""
     events = [one.json for one in receiver.at("/openlineage")]
-    events.sort(key=lambda event: event["job"]["name"] == "bad")  # Only the events of one job have an order.
+    # Only the events of one job have an order.
+    events.sort(key=lambda event: event["job"]["name"] == "bad")
     assert [(event["eventType"], event["job"]["name"]) for event in events] == [
         ("START", "good"), ("COMPLETE", "good"), ("START", "bad"), ("FAIL", "bad")
     ]  # fmt: skip
@@ -124,7 +125,8 @@ def from_client(event: dict[str, Any]) -> dict[str, Any]:
         ],
     )  # fmt: skip
     found = Serde.to_dict(made)
-    for one in (*found["inputs"], *found["outputs"]):  # The client sends empty dicts for absent values.
+    # The client sends empty dicts for absent values.
+    for one in (*found["inputs"], *found["outputs"]):
         for name in [name for name, value in one.items() if value == {}]:
             del one[name]
     return found

@@ -109,7 +109,8 @@ def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(t
         wait_until(lambda: prometheus.query('jobrunner_job_runs_total{name="daily"} == 2'), what="the second job")
 
         used = set(re.findall(r"jobrunner_\w+", " ".join([*curves(), RULES.read_text()])))
-        unknown = used - set(prometheus.ask("label/__name__/values"))  # A worker may not have been scraped again yet.
+        # A worker may not have been scraped again yet.
+        unknown = used - set(prometheus.ask("label/__name__/values"))
         wait_until(lambda: unknown <= set(prometheus.ask("label/__name__/values")), what=f"the metrics {unknown}")
         missing = {one for one in curves() if not prometheus.query(one)}
         wait_until(lambda: not {one for one in missing if not prometheus.query(one)}, what=f"data for {missing}")

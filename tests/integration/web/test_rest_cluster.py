@@ -45,7 +45,8 @@ def test_failed_attempt_log_and_record_are_available(cluster: WebCluster) -> Non
 def described(cluster: WebCluster, file: Path) -> Path:
     """Write the OpenAPI document with ids that exist in the cluster."""
     api: Any = json.loads(document(TABLE))
-    del api["paths"]["/events"]  # The stream never ends.
+    # The stream never ends.
+    del api["paths"]["/events"]
     for operations in api["paths"].values():
         for operation in operations.values():
             for parameter in operation["parameters"]:

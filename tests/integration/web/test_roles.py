@@ -24,7 +24,8 @@ def token(cluster: WebCluster, role: AccessRole, user: str = "ann") -> str:
 def test_roles_are_enforced_on_every_master(cluster: WebCluster, role: AccessRole) -> None:
     for route in TABLE.routes:
         path = re.sub(r"\{(\w+)\}", "0", route.path.replace("{job}", cluster.run())).lstrip("/")
-        if path == "events":  # The stream never ends.
+        # The stream never ends.
+        if path == "events":
             continue
         body = {} if route.method == "POST" else None
         status = {cluster.ask(path, body, master=master, token=token(cluster, role))[0] for master in range(3)}
@@ -74,7 +75,8 @@ def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebClust
         stream = connection.getresponse()
         assert stream.status == 200
         cluster.cluster.client.kv.put(generation_key(user), "revoked")
-        assert b"reset" in stream.read()  # It returns only at the end of the stream.
+        # It returns only at the end of the stream.
+        assert b"reset" in stream.read()
 
 
 def signed(cluster: LocalCluster, kind: GrantKind, user: str) -> str:
@@ -108,7 +110,8 @@ def test_master_without_leader_refuses_personal_credentials() -> None:
         wait_until(lambda: status("metrics", token) == 200, what="a current master")
         with get("api/v1/events", token) as stream:
             paused = cluster.pause(cluster.masters[0]) + cluster.pause(cluster.masters[1])
-            stream.read()  # It returns only at the end of the stream.
+            # It returns only at the end of the stream.
+            stream.read()
         check_refusal()
         cluster.kill_master(2)
         wait_until(lambda: not cluster.masters[2].alive, what="the exit")

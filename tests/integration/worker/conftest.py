@@ -11,7 +11,8 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_ser
 @pytest.fixture
 def fork_server() -> Iterator[ForkServerHandle]:
     """Start a base fork server for the duration of one test."""
-    with pytest.MonkeyPatch.context() as patch:  # The thread of pytest-xdist is harmless, and forks are much faster.
+    # The thread of pytest-xdist is harmless, and forks are much faster.
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(portability, "can_fork", lambda: portability.LINUX)
         handle = start_fork_server()
     yield handle

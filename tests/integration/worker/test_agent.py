@@ -362,7 +362,8 @@ def test_import_runs_once_for_all_slots(tmp_path: Path, fork_server: ForkServerH
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(_step_of("large_jobs"), ["a\n"], sys_path=[str(tmp_path)])
-            for attempt in range(3):  # Each needs a fresh slot.
+            # Each needs a fresh slot.
+            for attempt in range(3):
                 assert failed(await cluster.master.do(job, TaskKind.MAP, attempt=attempt)).cause is EndCause.EXCEPTION
             assert len(list(tmp_path.glob("by-*"))) == 1
 

@@ -58,7 +58,8 @@ class Worker:
             if alive(self.pid):
                 os.kill(self.pid, signal.SIGKILL)
                 os.waitpid(self.pid, 0)
-            os.waitpid(self.fork_server, 0)  # It detects the agent's exit, and exits after all its descendants.
+            # It detects the agent's exit, and exits after all its descendants.
+            os.waitpid(self.fork_server, 0)
 
     async def end(self) -> int:
         """Wait for the worker to exit and return its status."""
@@ -240,7 +241,8 @@ def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
             os.kill(pid, signal.SIGKILL)
         await until(lambda: not any(map(alive, waiting)), "the killed processes to exit")
         job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"] * 2))
-        await master.do(job, TaskKind.MAP)  # The import may fail if the agent has not noticed yet.
+        # The import may fail if the agent has not noticed yet.
+        await master.do(job, TaskKind.MAP)
         assert isinstance(await master.do(job, TaskKind.MAP, 1), MapResult)
 
     worker.run(test)

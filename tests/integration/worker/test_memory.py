@@ -70,7 +70,8 @@ def hoards_values(key: str, values: Any) -> Any:
 def frees(line: str) -> Any:
     """Use at most 160 MiB at a time, while malloc retains another 150 MiB of freed memory."""
     ranges = [b"x" * (1 << 20) for _ in range(150)]
-    kept = ranges[::20]  # The resulting gaps are too small for the next allocations.
+    # The resulting gaps are too small for the next allocations.
+    kept = ranges[::20]
     del ranges
     large = [b"x" * (38 << 20) for _ in range(4)]
     time.sleep(0.5)

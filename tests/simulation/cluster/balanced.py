@@ -17,7 +17,8 @@ from jobrunner.support.ids import AttemptId, StageName
 from tests.simulation.consensus.history import Broken
 from tests.support.masters.stage_graphs import ONE_TO_ONE, SHUFFLE, stage
 
-Block = tuple[StageName, int, int]  # A stage, one of its tasks, and a partition of that task's output.
+# A stage, one of its tasks, and a partition of that task's output.
+Block = tuple[StageName, int, int]
 
 _COALESCING = BalancingRule(task_bytes_min=20, task_bytes_max=1_000, slots=4)
 

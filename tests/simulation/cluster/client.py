@@ -67,7 +67,8 @@ class SimJob:
 
     def hosts(self, partition: int) -> list[DataHost]:
         """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
-        if crc32(b"located" + self.id.encode()) % 3:  # Most jobs have no hosts at all.
+        # Most jobs have no hosts at all.
+        if crc32(b"located" + self.id.encode()) % 3:
             return []
         number = crc32(f"hosts {self.id}/{partition}".encode())
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]

@@ -137,7 +137,9 @@ class Load:
 
 
 TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}
-BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More concurrent jobs than are set up.
+
+# More concurrent jobs than are set up.
+BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}
 
 
 def draw_consensus(rng: Random) -> ConsensusSettings:

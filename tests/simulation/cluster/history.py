@@ -44,7 +44,10 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 _SETUP = StageName(TaskKind.SETUP.value)
-COMPARE_EVERY = 8  # Divergence persists, so sampling entries is enough to detect it.
+
+# Divergence persists, so sampling entries is enough to detect it.
+COMPARE_EVERY = 8
+
 # Caches, derived fields, and transient results of a single entry.
 _NO_STATE = ("granted", "at_ms", "_sorted_keys", "_locations", "_number_counts", "queued", "setup_queues", "started")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
@@ -58,7 +61,8 @@ def state_bytes(state: MasterState) -> bytes:
 
 def _recorded_input(job: JobRecord, stage: StageRecord, partition: int, start: Start) -> int:
     """Return the digest of a task's recorded input, independently of the masters."""
-    if stage.spec.balancing is not None and stage.spec.balancing.sides:  # `check_blocks` checks the shares.
+    # `check_blocks` checks the shares.
+    if stage.spec.balancing is not None and stage.spec.balancing.sides:
         digests = []
         for edge in start.inputs:
             of_edge = job.stages[edge.stage].digest
@@ -84,11 +88,14 @@ def _plain(value: Any) -> Any:
         return list(value)
     of = value.of if isinstance(value, _Parts) else value
     if isinstance(of, AssignmentIndex):
-        return _pairs(of.by_session)  # The rest is derived, apart from changes that a leader has not processed.
+        # The rest is derived, apart from changes that a leader has not processed.
+        return _pairs(of.by_session)
     if isinstance(of, OutputIndex):
-        return None  # `check_state` compares it with the columns.
+        # `check_state` compares it with the columns.
+        return None
     if isinstance(of, PackedWinners):
-        return bytes(of.pack()), list(of.items())  # Allocated capacity is not part of the state.
+        # Allocated capacity is not part of the state.
+        return bytes(of.pack()), list(of.items())
     fields = vars(of) if hasattr(of, "__dict__") else {name: getattr(of, name) for name in type(of).__slots__}
     return [(name, _pairs(field)) for name, field in fields.items() if name not in _NO_STATE and not callable(field)]
 
@@ -424,7 +431,8 @@ class ControlHistory:
     def began(self, start: Start) -> None:
         """Check that no attempt id runs under two tokens, although the ids of unstarted attempts are reused."""
         self._starts[start.token] = start
-        if start.earlier is not None:  # A copy stands for what its original has read.
+        # A copy stands for what its original has read.
+        if start.earlier is not None:
             self._starts[start.token] = self._starts[start.earlier.token]
         token = self._began.setdefault(start.attempt, start.token)
         if token != start.token:

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 Ticket = tuple[ClientId, int]
-SLOWEST = 0.9  # A fast master clock can shorten a delay by this factor.
+
+# A fast master clock can shorten a delay by this factor.
+SLOWEST = 0.9
 
 
 @dataclass(frozen=True)

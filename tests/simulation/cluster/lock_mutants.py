@@ -189,7 +189,8 @@ def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
 
     def init(self: Any, limits: LockLimits | None = None) -> None:
         right_init(self, limits)
-        for deadlines in (self._clients, self._delays):  # The workers' leases stay correct.
+        # The workers' leases stay correct.
+        for deadlines in (self._clients, self._delays):
             deadlines.track_only = partial(track_only, deadlines)
 
     patch.setattr(LockTimers, "__init__", init)

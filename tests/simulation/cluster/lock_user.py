@@ -312,7 +312,8 @@ class LockUser(Actor):
         def refused(error: JobrunnerError) -> None:
             assert isinstance(error, Compacted), error
             self.world.mark("watch compacted")
-            fresh = self.world.lock_history.revision + 1  # A real client would re-read what it missed.
+            # A real client would re-read what it missed.
+            fresh = self.world.lock_history.revision + 1
             self.later(10 * MS, lambda: self._watch(fresh))
 
         self.caller.ask(WatchKeys("", max(1, revision), 100), answered, refused, timeout_us=400 * MS)

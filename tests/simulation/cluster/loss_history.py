@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 
-Location = tuple[SessionId, int] | None  # The worker and the token of an output. None: no worker has it.
+# The worker and the token of an output. None: no worker has it.
+Location = tuple[SessionId, int] | None
 
 
 class _Loss(msgspec.Struct, frozen=True):

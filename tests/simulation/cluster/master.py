@@ -47,10 +47,15 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 TICK_US = 50 * MS
-GAP_US = 100 * MS  # Shorter pauses count against leases.
+
+# Shorter pauses count against leases.
+GAP_US = 100 * MS
+
 BEACON_US = 100 * MS
 TURN_US = 200  # One iteration of a real master's event loop.
-SLOW_MS_MIN = 150.0  # Scaled down, because simulated tasks are short.
+
+# Scaled down, because simulated tasks are short.
+SLOW_MS_MIN = 150.0
 
 Resume = Callable[[object], None]
 
@@ -186,7 +191,8 @@ class Master(Node):
         stopped_us = self.world.local_us(self.name) - self._paused_local_us
         self._lost_us += stopped_us if stopped_us > GAP_US else 0
         mail, self.mail = self.mail, []
-        first = self.world.rng.random() < 0.5  # A resumed process reads its sockets in arbitrary order.
+        # A resumed process reads its sockets in arbitrary order.
+        first = self.world.rng.random() < 0.5
         for deliver in mail if first else ():
             deliver()
         super().wake()
@@ -400,7 +406,8 @@ class Master(Node):
         try:
             self.enter(proposal.command).resume = settle
         except JobrunnerError:
-            leader.proposal_completed(proposal.key)  # The next timer tick retries.
+            # The next timer tick retries.
+            leader.proposal_completed(proposal.key)
 
     def _compare(self) -> None:
         """Hash a part on all masters and collect the results, like `corruption_monitor.py`."""
@@ -416,7 +423,8 @@ class Master(Node):
                 return
             responses = {self.member: own}
             for other in self._voters():
-                if other is not self:  # Query twice, in case the follower is lagging.
+                # Query twice, in case the follower is lagging.
+                if other is not self:
                     self._ask_hash(other, own.index, responses)
                     self.world.later(self, 60 * MS, lambda node, it=other: self._ask_hash(it, own.index, responses))
             self.world.later(self, 100 * MS, lambda node: self._judge(own, responses))

@@ -474,7 +474,8 @@ def reader_combines_old_and_new_output(patch: Patch) -> None:
     right = lost_output._restart_all
 
     def restart_all(state: MasterState, job: JobRecord, stage: StageRecord, reason: str) -> None:
-        if len(job.stages) > 2:  # Longer jobs would break other invariants first.
+        # Longer jobs would break other invariants first.
+        if len(job.stages) > 2:
             right(state, job, stage, reason)
 
     patch.setattr(lost_output, "_restart_all", restart_all)
@@ -563,7 +564,8 @@ def slices_are_chosen_again_after_a_rerun(patch: Patch) -> None:
     def balance_readers(self: JobRecord, maps: StageRecord) -> None:
         for reduces in self.readers(maps.spec.name):
             if reduces.is_balanced and reduces.spec.balancing is not None and not reduces.spec.balancing.coalesces:
-                reduces.slices = []  # The sizes of the rerun show no hot key.
+                # The sizes of the rerun show no hot key.
+                reduces.slices = []
         right(self, maps)
 
     patch.setattr(JobRecord, "balance_readers", balance_readers)

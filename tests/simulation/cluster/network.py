@@ -151,7 +151,8 @@ class Caller:
             self._turn += 1
             self.leader = str(getattr(answer, "leader", ""))
         if isinstance(answer, NotLeader | Unavailable):
-            call.tries += 1  # Ignore late duplicates of this response.
+            # Ignore late duplicates of this response.
+            call.tries += 1
             number = call.tries
             pause_us = self._world.rng.randint(5 * MS, 30 * MS)
             self._actor.later(pause_us, lambda: self._try(call) if call.tries == number else None)

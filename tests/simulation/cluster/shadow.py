@@ -93,7 +93,8 @@ def _index_contents(state: MasterState) -> dict[str, object]:
 
     return {
         **vars(assigned),
-        "changed": None,  # These two only tell the leader what to look at.
+        # These two only tell the leader what to look at.
+        "changed": None,
         "sessions_version": None,
         "slots": (assigned.slots.queues, assigned.slots.users, assigned.slots.jobs),
         "queued": {session: list(tokens) for session, tokens in assigned.queued.items() if tokens},

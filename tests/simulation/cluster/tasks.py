@@ -50,7 +50,8 @@ class Run:
     def __init__(self, worker: SimWorker, slot: Slot, start: Start, responses: list[msgspec.Struct | None]) -> None:
         self._worker, self._slot, self._start, self._answers = worker, slot, start, responses
         self._digests: list[int] = []  # Covers the edges read so far.
-        self._outputs_seen: MapOutputs  # This field and the next three describe the current edge.
+        # This field and the next three describe the current edge.
+        self._outputs_seen: MapOutputs
         self._maps = range(0)
         self._fetched: dict[int, int] = {}  # The digest of each block that was read.
         self._lost: dict[AttemptId, LossKind] = {}
@@ -137,7 +138,8 @@ class Run:
             return False
         fate = rng.random()
         if fate < 0.1:
-            self._charge(EndCause.TIMEOUT)  # It hangs until the agent times it out.
+            # It hangs until the agent times it out.
+            self._charge(EndCause.TIMEOUT)
         elif fate < 0.2:
             self._after(world.task_us(), lambda: self._raise(rng.choice((EndCause.FATAL, EndCause.INPUT_CHANGED))))
         elif fate < 0.6:

@@ -57,7 +57,9 @@ HOUR_S = 3600.0
 TASK_S_MAX = 600.0
 RULES = SharingRules({"default": QueueRule(0.3), "etl": QueueRule(0.5), "web": QueueRule(0.2, share_max=0.5)})
 TIMES = SessionSection(ttl_ms=120_000, heartbeat_ms=30_000)
-SLACK = 3  # Tolerated slot deficit, caused by aging and by other jobs' continuing reduces.
+
+# Tolerated slot deficit, caused by aging and by other jobs' continuing reduces.
+SLACK = 3
 
 
 class TeamWorker:
@@ -91,7 +93,8 @@ class TeamDay:
         for number in range(workers):
             self._join(number)
 
-        for _ in range(jobs):  # Submissions peak in the morning and afternoon.
+        # Submissions peak in the morning and afternoon.
+        for _ in range(jobs):
             hour = self.rng.choice((self.rng.gauss(10, 1.5), self.rng.gauss(15, 2), self.rng.uniform(0, 23)))
             self._at(min(23.0, max(0.0, hour)) * HOUR_S, self._submit)
         for hour in range(1, 24):
@@ -239,7 +242,8 @@ class TeamDay:
     def _submit(self) -> None:
         rng, number = self.rng, self._submitted + 1
         self._submitted = number
-        user = min(int(rng.expovariate(0.2)), self._users - 1)  # A few users submit most jobs.
+        # A few users submit most jobs.
+        user = min(int(rng.expovariate(0.2)), self._users - 1)
         maps = rng.choice((1, 1, 2, 5, 20, 20, 100, 400 if number % 10 == 0 else 10))
         stages = [
             StageSpec(MAP, TaskKind.MAP, maps, final=False),

@@ -40,7 +40,8 @@ def play_drains(seed: int) -> set[bool]:
     for _ in range(12):
         world.at(rng.randint(0, PLAY_US), operate)
     world.play_all(PLAY_US)
-    for turn in range(100):  # Repeat, to cover workers that register late.
+    # Repeat, to cover workers that register late.
+    for turn in range(100):
         world.at(turn * 200 * MS, resume)
     world.finish()
     return {answer.draining for answer in responses if isinstance(answer, DrainStatus)}

@@ -72,7 +72,8 @@ def test_every_mutant_can_be_applied() -> None:
 def test_corrupted_master_is_detected_and_stops() -> None:
     """After a memory fault on one master, no guarantee may be violated before it stops."""
     world = ControlWorld(3, faults=ControlFaults(), members=3)
-    world.control.comparing = False  # The masters must detect the divergence themselves.
+    # The masters must detect the divergence themselves.
+    world.control.comparing = False
 
     def alter() -> None:
         world.nodes["m2"].state.ended_counts["altered"] = 1

@@ -9,7 +9,9 @@ from tests.simulation.traces import (
     with_seeds,
 )
 
-ALL_SEEDS = 60  # Minimum number of seeds over which the rare events below are counted.
+# Minimum number of seeds over which the rare events below are counted.
+ALL_SEEDS = 60
+
 RARE = (
     "message lost",
     "message duplicated",

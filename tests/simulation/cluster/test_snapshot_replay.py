@@ -88,7 +88,8 @@ def write_fixture(fixture: Path) -> None:
     members = (Member(member, 0, "127.0.0.1:1"),)
     settings = ConsensusSettings(segment_bytes_max=40_000)
     init_store(str(fixture), cluster_id="c", member=member, master_id=0, members=members)
-    jobs = entries_of_jobs(3, hosts=True)  # This seed has stage graphs and named outputs.
+    # This seed has stage graphs and named outputs.
+    jobs = entries_of_jobs(3, hosts=True)
     entries = [*jobs, *entries_of_locks(2, after=jobs)]
     store = LogStore.open(str(fixture), settings)
     state = MasterState()

@@ -369,7 +369,8 @@ class SimWorker(Actor):
     def perform(self, actions: Sequence[todo.Action]) -> None:
         self._todo += actions
         if len(self._todo) > len(actions):
-            return  # Like the agent, preserve the order in which the core emitted them.
+            # Like the agent, preserve the order in which the core emitted them.
+            return
         while self._todo:
             self._perform(self._todo[0])
             self._todo.popleft()
@@ -442,7 +443,8 @@ class SimWorker(Actor):
         def answered(answer: msgspec.Struct) -> None:
             if isinstance(question, GetWinners):
                 self._answers[question] = answer
-            elif self._next_request(question) == request:  # Otherwise another attempt's update came first.
+            # Otherwise another attempt's update came first.
+            elif self._next_request(question) == request:
                 assert isinstance(answer, MapOutputsPart)
                 reader = self._readers[question.job, question.stage]
                 if reader.add(answer):

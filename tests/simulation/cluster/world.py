@@ -39,7 +39,9 @@ from tests.support.masters.stage_graphs import GRAPHS
 
 PLAY_US = 4_000 * MS
 BOUND_US = 20_000 * MS
-HOSTS_BOUND_US = 120_000 * MS  # Each deadly task kills several workers, which take up to a second to restart.
+
+# Each deadly task kills several workers, which take up to a second to restart.
+HOSTS_BOUND_US = 120_000 * MS
 
 
 class ControlWorld(ConsensusWorld):
@@ -222,7 +224,8 @@ class ControlWorld(ConsensusWorld):
             fickle=rng.random() < self._control_faults.fickle, failures_max=rng.choice((2, 4)),
             replace=rng.random() < 0.6, empty=load.empty,
         )  # fmt: skip
-        draw = Random(f"graph {job.id}")  # Separate, so that linear jobs are the same with and without graphs.
+        # Separate, so that linear jobs are the same with and without graphs.
+        draw = Random(f"graph {job.id}")
         if draw.random() < load.graphs:
             job = dataclasses.replace(
                 job, graph=draw.choice(list(GRAPHS)), maps=max(2, job.maps), reduces=job.reduces or 2
@@ -361,7 +364,8 @@ class ControlWorld(ConsensusWorld):
         if self.operator.may_lose(node) and node.damage():
             node.wiped = True
             self.mark("log damaged")
-            node.start()  # The corruption is discovered only at startup.
+            # The corruption is discovered only at startup.
+            node.start()
 
     def fails_sync(self) -> bool:
         share = self._control_faults.failed_syncs

@@ -34,9 +34,11 @@ class BlankStart:
     def _poll(self) -> None:
         """Query every reachable peer, then decide."""
         world, node = self._world, self._node
-        if node.blank is not self:  # The disk was lost again.
+        if node.blank is not self:
+            # The disk was lost again.
             return
-        if world.history.is_removed(node.member):  # The operator has replaced it and stops this process.
+        if world.history.is_removed(node.member):
+            # The operator has replaced it and stops this process.
             node.blank = None
             return
 

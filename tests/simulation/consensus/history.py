@@ -190,7 +190,9 @@ class History:
         order.check(engine)
         if isinstance(engine.role, Leader):
             self._check_leader(engine)
-        if engine.commit_index > order.commit and not engine.installing:  # The log is unreadable during an install.
+
+        # The log is unreadable during an install.
+        if engine.commit_index > order.commit and not engine.installing:
             self._check_committed(engine, order.commit + 1)
             order.commit = engine.commit_index
             self._check_membership(engine)

@@ -30,7 +30,9 @@ from tests.simulation.consensus.world import MS, ConsensusWorld, Faults
 
 QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)
 COMPACTING = replace(QUICK, snapshot_bytes=1_000, trailing_entries=10, snapshot_chunk_bytes=60)
-GAP_MAX = 4  # Maximum write outage in any network with a hub, in election timeouts.
+
+# Maximum write outage in any network with a hub, in election timeouts.
+GAP_MAX = 4
 
 
 class Writer:
@@ -177,7 +179,8 @@ def play_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
         cut_at_random(world, rng)
         if must_write(world):
             writer.gap_ms(GAP_MAX * election_ms)
-            for _ in range(20):  # Writes must keep succeeding.
+            # Writes must keep succeeding.
+            for _ in range(20):
                 writer.gap_ms(GAP_MAX * election_ms)
                 world.run(rng.randint(0, election_ms // 2) * MS)
         else:
@@ -257,7 +260,8 @@ def play_changing_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
         known = list(stale.engine.voters) if hubs(world) and rng.random() < 0.7 else []
         for name in (*leaders, *known):
             cut_unless_needed(world, stale.member, name)
-        world.run(5 * MS)  # An in-flight change may arrive and leave no hub.
+        # An in-flight change may arrive and leave no hub.
+        world.run(5 * MS)
 
         if must_write(world):
             for _ in range(3):

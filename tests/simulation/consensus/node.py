@@ -405,7 +405,8 @@ class Node:
     def _tick(self) -> None:
         elapsed_ms, settings = (self.clock_us - self.ticked_us) // MS, self.world.settings
         self.ticked_us += elapsed_ms * MS
-        if elapsed_ms > 2 * settings.heartbeat_ms + settings.election_ms // 2:  # Skip pauses, like the driver.
+        # Skip pauses, like the driver.
+        if elapsed_ms > 2 * settings.heartbeat_ms + settings.election_ms // 2:
             self.engine.skip_gap(elapsed_ms)
             elapsed_ms = 0
         self.engine.tick(elapsed_ms)

@@ -46,7 +46,8 @@ class Operator:
         world.note(f"{leader.member} begins {wanted}: {leader.engine.membership}")
         world.mark(self._name(leader, wanted))
         leader.pump()
-        if world.faults.cuts and world.rng.random() < 0.3:  # Interrupt the change by partitioning the leader.
+        # Interrupt the change by partitioning the leader.
+        if world.faults.cuts and world.rng.random() < 0.3:
             world.cut_off(leader)
         return True
 

@@ -105,7 +105,8 @@ def play_split_removal(seed: int, variant: Variant) -> ConsensusWorld:
     old = leader_of(world)
     world.run(world.rng.randint(30, 60) * MS)
     world.cut_between({old.member}, names)
-    removed = max(names - {old.member})  # It has the worst rank, so it does not lead.
+    # It has the worst rank, so it does not lead.
+    removed = max(names - {old.member})
     assert world.operator.ask(old, Remove(removed))
     rest = sorted(names - {old.member})
 
@@ -115,7 +116,8 @@ def play_split_removal(seed: int, variant: Variant) -> ConsensusWorld:
     assert world.run(1_000 * MS, lambda: len(promised()) == 1 and old.member not in promised())
     (new,) = (name for name in rest if name in promised())
     near = {new, removed, *world.rng.sample(sorted(set(rest) - {new, removed}), variant.commit_size(len(names)) - 2)}
-    world.cut_one_way({new}, names - near)  # The promises still arrive.
+    # The promises still arrive.
+    world.cut_one_way({new}, names - near)
     leader_of(world, {new})
     world.heal()
     world.cut_between(near, names - near)

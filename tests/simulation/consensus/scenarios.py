@@ -98,7 +98,8 @@ def play_snapshots(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
         for step in range(80):
             world.propose_somewhere()
             world.run(world.rng.randint(1, 10) * MS)
-            if step == 50:  # The leader retains the missing entries for up to an election timeout.
+            # The leader retains the missing entries for up to an election timeout.
+            if step == 50:
                 world.heal()
     world.settle()
     return world
@@ -191,7 +192,8 @@ def begin_figure_8(world: ConsensusWorld) -> tuple[list[Node], Node, Node]:
     second = world.nodes[rng.choice(sorted(names - {first.member}))]
     far = names - {first.member, second.member}
     world.cut_between({first.member, second.member}, far)
-    assert first.propose(b"8:old")  # Small, so it is not batched with the next entry on the bulk connection.
+    # Small, so it is not batched with the next entry on the bulk connection.
+    assert first.propose(b"8:old")
     last = first.engine.log.last_index
     assert world.run(100 * MS, lambda: min(one.engine.log.durable_index for one in (first, second)) == last)
     first.crash(power=True)

@@ -20,7 +20,8 @@ def test_writes_resume_within_one_second(case: str, variant: Variant) -> None:
     for seed in range(1, 6):
         _, writer = CASES[case](seed, ConsensusSettings(), variant)
         assert writer.gap_ms(1_000) <= 1_000
-        for _ in range(20):  # Writes must keep succeeding.
+        # Writes must keep succeeding.
+        for _ in range(20):
             writer.gap_ms(100)
 
 

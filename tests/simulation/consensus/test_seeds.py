@@ -67,5 +67,7 @@ def test_paxos_passes_directed_scenarios(play: Play, seeds: range) -> None:
     for seed in seeds:
         print(f"seed {seed}: {draw_paxos(seed)}")  # Shown on a failure.
         marks += play(seed, draw_paxos(seed)).marks
-    if len(seeds) >= 4 and seeds.start == 1:  # A few other seeds might not cover everything.
+
+    # A few other seeds might not cover everything.
+    if len(seeds) >= 4 and seeds.start == 1:
         assert not [what for what in PURPOSES.get(play.__name__, ()) if not marks[what]]

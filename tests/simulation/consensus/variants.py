@@ -46,5 +46,6 @@ def draw_paxos(seed: int) -> Variant:
     """Return majorities for even seeds and each flexible quorum in turn for odd ones, often with preferred leaders."""
     rng = Random(f"variant {seed}")
     commit_quorum, voters = FLEXIBLE[seed // 2 % len(FLEXIBLE)] if seed % 2 else (0, 0)
-    preferred = rng.sample(range(1, (voters or 3) + 2), rng.choice((0, 1, 2)))  # The last id belongs to a later member.
+    # The last id belongs to a later member.
+    preferred = rng.sample(range(1, (voters or 3) + 2), rng.choice((0, 1, 2)))
     return Variant(PaxosEngine, commit_quorum, voters, tuple(preferred))

@@ -159,7 +159,8 @@ class ConsensusWorld:
             return
         if not self.is_heard(sender.member, to):
             self.mark("message lost")
-            if self.rng.random() < 0.2:  # The transport does not always detect a drop.
+            # The transport does not always detect a drop.
+            if self.rng.random() < 0.2:
                 sender.engine.report_unreachable(to)
             return
         copies = 2 if self.rng.random() < self.faults.duplicates else 1
@@ -306,7 +307,8 @@ class ConsensusWorld:
             if isinstance(node.engine.role, Leader):
                 try:
                     node.engine.transfer(self.rng.choice(list(self.nodes)))
-                except Refused:  # The target is a learner or was removed.
+                except Refused:
+                    # The target is a learner or was removed.
                     self.mark("transfer refused")
                     continue
                 self.mark("transfer requested")

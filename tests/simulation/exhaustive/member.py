@@ -91,7 +91,9 @@ def actions(model: Model, member: MemberId, term: int) -> Iterator[Action]:
     yield Action(member, RESTART)
     if model.overlap:
         yield Action(member, FINISH_SAVE)
-    for elapsed_ms in (0, 200, 500, 1_000):  # Heartbeat or election, refetch, retransmit or give up, quorum check.
+
+    # Heartbeat or election, refetch, retransmit or give up, quorum check.
+    for elapsed_ms in (0, 200, 500, 1_000):
         yield Action(member, f"times out (+{elapsed_ms} ms)", lambda me, elapsed_ms=elapsed_ms: me.tick(elapsed_ms))
     for peer in peers:
         yield Action(member, f"is disconnected from {peer}", partial(Engine.peer_disconnected, member=peer))
@@ -223,7 +225,8 @@ def _outcomes(model: Model, local: Local, given: Input) -> Iterator[Outcome]:
         if ready.save is None or model.overlap:
             break
 
-        if sends:  # Otherwise this crash has the effect of a restart before the input.
+        # Otherwise this crash has the effect of a restart before the input.
+        if sends:
             yield Outcome(local_of(model, model.setup.boot(me.member, disk), disk), outputs, cost, appended, True)
         disk = disk.after(ready.save)
         sends += ready.after_persist

@@ -77,7 +77,8 @@ def check(model: Model, *, states_max: int = STATES_MAX) -> Result:
     """Explore `model` to the end, or to the first confirmed violation. Raises TooLarge."""
     begun = time.process_time()
     search = _Search(Graph(model))
-    gc.disable()  # The search creates millions of objects, but no garbage with cycles.
+    # The search creates millions of objects, but no garbage with cycles.
+    gc.disable()
     try:
         result = search.run(states_max)
     finally:
@@ -132,7 +133,8 @@ class _Search:
 
     def _add(self, state: State) -> None:
         rivals = self.largest.setdefault((state.spent, *[closure.phase for closure in state.members]), [])
-        if any(rival.contains(state) for rival in rivals):  # A rival is closed, so it contains the closure too.
+        # A rival is closed, so it contains the closure too.
+        if any(rival.contains(state) for rival in rivals):
             return
         before = None
         while before != state.history:

@@ -14,7 +14,10 @@ from jobrunner.consensus.core.roles import Leader
 from jobrunner.support.ids import MemberId
 
 A, B, C, D, E = NAMES = tuple(MemberId(name) for name in "abcde")
-ONE_ENTRY_BYTES = 63  # Any one entry fits, and no two do.
+
+# Any one entry fits, and no two do.
+ONE_ENTRY_BYTES = 63
+
 TICKS_MAX = 200
 
 

@@ -14,7 +14,9 @@ from tests.simulation.exhaustive.models import LARGE, MODELS, SMALL, STALLS
 from tests.simulation.exhaustive.search import Result, TooLarge, check
 from tests.simulation.exhaustive.starts import Disk
 
-WALKED = ("raft-3", "paxos-3")  # Two tests share their results.
+# Two tests share their results.
+WALKED = ("raft-3", "paxos-3")
+
 EXTENDED = (pytest.mark.extended, pytest.mark.timeout(3_600))
 
 

@@ -137,5 +137,6 @@ def stopped_slots(cluster: LocalCluster, number: int) -> list[int]:
 def wake_slots(cluster: LocalCluster) -> None:
     for number in range(len(cluster.workers)):
         for pid in stopped_slots(cluster, number):
-            with contextlib.suppress(ProcessLookupError):  # It has exited in the meantime.
+            # It has exited in the meantime.
+            with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)

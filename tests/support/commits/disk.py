@@ -65,7 +65,8 @@ class CommitDisk:
 
     def restart(self) -> None:
         """Restart the machine after a power failure."""
-        lost: set[Node] = set()  # Later changes to these directories are lost too.
+        # Later changes to these directories are lost too.
+        lost: set[Node] = set()
         for change in self._pending:
             if self._rng is None or self._rng.random() < 0.5 or change.touches(lost):
                 lost |= change.directories

@@ -233,7 +233,8 @@ class TreeOutput(FaultyOutput):
 
     def lines(self) -> list[str] | None:
         lines = super().lines()
-        if self._PATH in self._tree.entries:  # A misplaced rename would leave a directory without files.
+        # A misplaced rename would leave a directory without files.
+        if self._PATH in self._tree.entries:
             assert lines is not None
             assert set(self._tree.names(self._PATH)) == {name.partition("/")[0] for name in self.listed()}
         return lines
@@ -271,7 +272,8 @@ class BucketOutput(FaultyOutput):
         return Workers(lambda: jobs.make_commit(self._store, number, mode=mode, commit=self.commit, key=key))
 
     def files(self) -> dict[str, bytes]:
-        objects = dict(self._store.objects)  # A publisher's other threads may be running.
+        # A publisher's other threads may be running.
+        objects = dict(self._store.objects)
         return {path.removeprefix(f"{jobs.OUTPUT}/"): data for path, (data, _, _) in objects.items()}
 
     def location(self) -> OutputLocation:

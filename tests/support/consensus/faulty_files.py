@@ -113,7 +113,8 @@ class FaultyDisk:
         if fate < 0.6 and len(pending) > len(durable):
             return pending[: self.rng.randint(len(durable), len(pending.rstrip(b"\0")) + SECTOR)]
 
-        torn = bytearray(pending)  # The size is updated, but some sectors are stale or holes.
+        # The size is updated, but some sectors are stale or holes.
+        torn = bytearray(pending)
         before = durable.ljust(len(torn), b"\0")
         starts = range(0, len(torn), SECTOR)
         changed = [start for start in starts if torn[start : start + SECTOR] != before[start : start + SECTOR]]

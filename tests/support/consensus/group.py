@@ -58,7 +58,8 @@ class Disk:
 
     def write(self, save: SaveRequest) -> None:
         self.state = save.state
-        if save.snapshot is not None:  # Entries covered by the snapshot are never read again.
+        # Entries covered by the snapshot are never read again.
+        if save.snapshot is not None:
             index, term = save.snapshot.index, save.snapshot.term
             self.entries = [Entry(place, term, EntryKind.NOOP) for place in range(1, index + 1)]
         if save.entries:

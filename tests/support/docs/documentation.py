@@ -23,15 +23,23 @@ from typing import Any
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))  # These are run by tests/integration/e2e/test_recipes.py.
+
+# These are run by tests/integration/e2e/test_recipes.py.
+RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))
+
 FIRST_PAGES = [ROOT / "README.md", ROOT / "docs/tutorial.md"]  # The pages that a new user follows.
 # These pages are run by tests/integration/external_locks, tests/integration/stores and tests/integration/ray.
 SERVER_PAGES = [ROOT / "docs/reference" / name for name in ("external-locks.md", "object-stores.md", "ray.md")]
 SERVER_PAGES.append(ROOT / "docs/pipeline.md")
 
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install --quiet ."
-REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/integration/e2e/test_docs.py runs it unmodified once.
-REPLACED['"$CLONE"'] = f"--editable {ROOT}"  # A build would leave files in this tree.
+
+# tests/integration/e2e/test_docs.py runs it unmodified once.
+REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}
+
+# A build would leave files in this tree.
+REPLACED['"$CLONE"'] = f"--editable {ROOT}"
+
 NOT_RUN = {  # Command prefixes and reasons. tests/unit/test_documentation.py checks their files and options.
     "python3 -m venv .venv-test": "the test command itself",
     "pip install '.[": "the tests' own environment has these extras",

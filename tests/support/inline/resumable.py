@@ -137,7 +137,8 @@ class Project:
         try:
             committer.publish(Winners(attempts.run_final_stages(plan), {}))
             outcome.records = list(open_output("out"))
-            with contextlib.suppress(FileNotFoundError):  # A table has none.
+            # A table has none.
+            with contextlib.suppress(FileNotFoundError):
                 outcome.manifest = json.loads(Path("out/_SUCCESS").read_text())
             files = (path for path in Path("out").rglob("*") if path.is_file() and path.name != "_SUCCESS")
             outcome.files = {str(path): path.read_bytes() for path in files}
@@ -176,7 +177,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
     monkeypatch.chdir(made.home)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(made.home / ".config"))  # For the key of a checkpoint.
     monkeypatch.syspath_prepend(made.home)
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # Edits within one second would hit the cached bytecode.
+    # Edits within one second would hit the cached bytecode.
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
     yield made
     made.unload()
     register_classes([])

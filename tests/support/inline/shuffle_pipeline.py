@@ -44,7 +44,8 @@ def write(directory: Path, pairs: Any, *, number: int = 0, reducers: int = 1, co
     writer = MapOutputWriter(scratch, path, attempt, Token(7 + number), reducers, plan, combine, how.get("partition"))
     add = writer.add_table if how.get("table") else writer.add
     if isinstance(combine, Count) and not (how.get("table") or how.get("tables") or how.get("bare")):
-        pairs = ((key, 1) for key, _ in pairs)  # Count() takes no other values.
+        # Count() takes no other values.
+        pairs = ((key, 1) for key, _ in pairs)
     for some in pairs if how.get("tables") else [pairs]:
         (writer.add_table if how.get("tables") else add)(some)
     return path, writer.finish()

@@ -30,7 +30,8 @@ def words(line: str) -> Iterator[tuple[str, int]]:
 
 def total(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
     """Sum values. Sleep `reduce_s` seconds on keys that start with "slow"; all keys wait for `reduce_gate`."""
-    _wait_for_gate("reduce")  # Every partition has some keys, but not necessarily slow ones.
+    # Every partition has some keys, but not necessarily slow ones.
+    _wait_for_gate("reduce")
     if key.startswith("slow"):
         _delay("reduce")
     yield key, sum(values)

@@ -189,7 +189,8 @@ class Case:
 
     def _partition(self, step: Step, key: Any) -> int:
         if isinstance(step.partition, TotalOrder):
-            return 0  # The concatenated parts are sorted regardless of their boundaries.
+            # The concatenated parts are sorted regardless of their boundaries.
+            return 0
         if step.partition is not None:
             return step.partition(key, self.reducers)
         return int(partition_of(hash_column(encode_keys([key])), self.reducers)[0])

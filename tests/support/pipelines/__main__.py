@@ -47,7 +47,8 @@ def main() -> None:
                     differing[outcome].append(seed)
                     if len(differing[outcome]) <= options.reports:
                         print(f"=== {_COMMAND} {seed}\n{report}", flush=True)
-        finally:  # Also after an interrupt, or a crash of a process.
+        finally:
+            # Also after an interrupt, or a crash of a process.
             different = sum(map(len, differing.values()))
             print(f"{agreed.total()} comparisons agree {dict(agreed)}, {different} differ", end="")
             print(f", in {time.monotonic() - started:.0f} s")

@@ -28,7 +28,9 @@ Options = dict[str, Any]
 _SHARE_WITHOUT_RULES = 0.25
 _BUFFER_BYTES_MIN = 65_536
 _PIECE_BYTES = 16_384
-_SHARE_WITH_FEWEST_TASKS = {"typed": 0.2, "python": 0.75}  # Of the runs. Their time is mostly a fixed cost per task.
+
+# Of the runs. Their time is mostly a fixed cost per task.
+_SHARE_WITH_FEWEST_TASKS = {"typed": 0.2, "python": 0.75}
 
 
 def prepare_process() -> None:
@@ -40,7 +42,8 @@ def prepare_process() -> None:
 
 def compare_group(seeds: list[int], kept: Path | None, checks: list[str]) -> list[tuple[int, str, str]]:
     """Run pipelines that share their tables. Return the seed and outcome of each, and a report if it differs."""
-    logging.getLogger("jobrunner").setLevel(logging.ERROR)  # Small tables cannot be split as often as requested.
+    # Small tables cannot be split as often as requested.
+    logging.getLogger("jobrunner").setLevel(logging.ERROR)
     results = []
     with tempfile.TemporaryDirectory() as directory, _without_unrelated_work():
         tables = Tables(kept or Path(directory))
@@ -78,7 +81,8 @@ def _nothing(*arguments: object, **options: object) -> None:
     pass
 
 
-@mock.patch.object(key_filters, "_UNFILTERED_RATIO", 0.5)  # These tables have similar sizes.
+# These tables have similar sizes.
+@mock.patch.object(key_filters, "_UNFILTERED_RATIO", 0.5)
 def compare(seed: int, tables: Tables) -> str:
     """Run the pipeline of a seed, and return the outcome that it had to have. Raises Difference."""
     pipeline = generate(seed, tables)
@@ -134,7 +138,8 @@ def _run(pipeline: Pipeline, path: str, check: Callable[[Pipeline, Any, Options]
     if path == "typed":
         schema = dataset.schema
         pipeline.check_schema(schema)
-        if schema is None and check is not _count:  # Inference could change the values.
+        # Inference could change the values.
+        if schema is None and check is not _count:
             check = _collect
     try:
         check(pipeline, dataset, options)

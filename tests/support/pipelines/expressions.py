@@ -35,7 +35,10 @@ from tests.support.pipelines.tables import (
 
 NUMBERS = ("int", "decimal", "float")
 _COMPARABLE = (*NUMBERS, "text", "bool", "date", "timestamp", "duration")
-_MICROSECONDS_MAX = 9 * 10**15  # More might not fit a type that counts nanoseconds.
+
+# More might not fit a type that counts nanoseconds.
+_MICROSECONDS_MAX = 9 * 10**15
+
 _DIGITS_MAX = 38
 
 
@@ -89,7 +92,8 @@ def compared(left: Term, symbol: str, right: Term) -> str:
         first = as_float(left)
         second = as_float(right)
         cases = f"WHEN isnan({first}) OR isnan({second}) THEN {symbol == '!='}"
-        if "int" in families:  # The conversion may have rounded the integer.
+        # The conversion may have rounded the integer.
+        if "int" in families:
             cases += f" WHEN {first} = {second} THEN {left.sql}::HUGEINT {symbol} {right.sql}::HUGEINT"
         result = f"CASE {cases} ELSE {first} {symbol} {second} END"
     elif left.kind.scale != right.kind.scale:
@@ -175,7 +179,8 @@ class Expressions:
         raise Unsuitable
 
     def _operand(self, depth: int, *families: str) -> Term:
-        if depth < 0:  # Only columns are left.
+        if depth < 0:
+            # Only columns are left.
             names = [name for name, column in self._columns.items() if self._is_wanted(column.kind, families)]
             if not names:
                 raise Unsuitable
@@ -263,11 +268,13 @@ class Expressions:
         first = self._operand(depth, *_COMPARABLE)
         second = self._partner(depth, first)
         if second.kind.family == "decimal" and re.fullmatch(r"[-.0-9]+", second.code):
-            second = replace(second, code=f"Decimal('{second.code}')")  # Beside a field of None, it would stay a float.
+            # Beside a field of None, it would stay a float.
+            second = replace(second, code=f"Decimal('{second.code}')")
         if first.kind == second.kind:
             return first, second, first.kind, first.sql, second.sql
         families = {first.kind.family, second.kind.family}
-        if "decimal" not in families or "float" in families:  # Python values would not show the type of a None.
+        # Python values would not show the type of a None.
+        if "decimal" not in families or "float" in families:
             raise Unsuitable
         kind = decimal_kind(max(first.kind.scale, second.kind.scale))
         if "int" in families and first.kind.family == "int":
@@ -281,7 +288,9 @@ class Expressions:
         right = self._partner(depth, left)
         if self._chance.random() < 0.2:
             left, right = right, left
-        if {left.kind.family, right.kind.family} == {"decimal", "float"}:  # Our rule is exact, but the SQL rounds.
+
+        # Our rule is exact, but the SQL rounds.
+        if {left.kind.family, right.kind.family} == {"decimal", "float"}:
             decimal = left if left.kind.family == "decimal" else right
             is_rounded = f"abs({as_float(decimal)}) > 1e15 OR {as_float(decimal)} % 0.5 != 0"
             self.unspecified = _any(self.unspecified, _both(f"{as_float(left)} = {as_float(right)}", is_rounded))
@@ -295,7 +304,8 @@ class Expressions:
         right = self._operand(depth, "bool")
         symbol, word = self._chance.choice([("&", "AND"), ("|", "OR")])
         term = self._node(f"({left.code} {symbol} {right.code})", f"{left.sql} {word} {right.sql}", BOOL, left, right)
-        return replace(term, must_fail="false")  # One side may decide alone.
+        # One side may decide alone.
+        return replace(term, must_fail="false")
 
     def _null_test(self, depth: int) -> Term:
         operand = self._operand(depth - 1)
@@ -421,7 +431,8 @@ class Expressions:
     def _round(self, depth: int) -> Term:
         operand = self._operand(depth, *NUMBERS)
         places = self._chance.choice([-1, 0, 0, 1, 2])
-        if operand.kind == FLOAT:  # printf rounds the exact value, as Python does.
+        # printf rounds the exact value, as Python does.
+        if operand.kind == FLOAT:
             sql = f"printf('%.{abs(places)}f', {operand.sql})::DOUBLE"
             return self._node(f"{operand.code}.round({abs(places)})", sql, FLOAT, operand)
         if operand.kind == UINT64:
@@ -446,7 +457,8 @@ class Expressions:
             target, kind, sql = pa.string(), TEXT, f"{value}::VARCHAR"
         elif target == pa.float64() and family in NUMBERS:
             kind, sql = FLOAT, as_float(operand)
-            if family != "float":  # Whether rounding to a float loses digits is open.
+            # Whether rounding to a float loses digits is open.
+            if family != "float":
                 self.unspecified = _any(self.unspecified, f"abs({value}) > {10**15}")
         elif pa.types.is_integer(target):
             unit = _huge(10**operand.kind.scale)

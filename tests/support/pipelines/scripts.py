@@ -150,10 +150,12 @@ def _as_decimals(value: object) -> object:
 
 def _text(value: object) -> str:
     """Return text that is equal for equal values of the same type, and for NaNs."""
-    if isinstance(value, np.ndarray):  # A tensor, which pyarrow gives as a flat list.
+    if isinstance(value, np.ndarray):
+        # A tensor, which pyarrow gives as a flat list.
         return _text(value.ravel().tolist())
     if isinstance(value, float):
-        return repr(value + 0.0)  # -0.0 becomes 0.0, since either may stand for a group of both.
+        # -0.0 becomes 0.0, since either may stand for a group of both.
+        return repr(value + 0.0)
     if isinstance(value, Decimal):
         return f"Decimal({_EXACT.plus(value).normalize(_EXACT):f})"
     if isinstance(value, datetime):
@@ -164,7 +166,9 @@ def _text(value: object) -> str:
         return repr(value.to_pytimedelta())
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_text, value))}]"
-    if isinstance(value, MapDict):  # pyarrow gives a map as a list of pairs.
+
+    # pyarrow gives a map as a list of pairs.
+    if isinstance(value, MapDict):
         return _text(list(value.items()))
     if isinstance(value, dict):
         return f"{{{', '.join(f'{name}: {_text(item)}' for name, item in value.items())}}}"

@@ -43,7 +43,9 @@ from tests.support.pipelines.tables import (
     python_value,
 )
 
-SEEDS_PER_GROUP = 50  # Consecutive seeds share their tables.
+# Consecutive seeds share their tables.
+SEEDS_PER_GROUP = 50
+
 _TABLES_PER_GROUP = 12
 _ROWS_MAX = 1_000
 _COLUMNS_MAX = 24
@@ -105,7 +107,9 @@ class _Generator:
                 result = self._chance.choice(_STEPS)(self, relation)
             except Unsuitable:
                 continue
-            if result.size or not relation.size or self._chance.random() < 0.15:  # Without rows, little is tested.
+
+            # Without rows, little is tested.
+            if result.size or not relation.size or self._chance.random() < 0.15:
                 self._earlier.append(relation)
                 relation = result
         return self._finished(relation)
@@ -313,7 +317,8 @@ class _Generator:
 
     def _rename(self, relation: Relation) -> Relation:
         old = self._pick(relation)
-        new = old[::-1] if len(old) == 2 else [self._new_name()]  # Two columns swap their names.
+        # Two columns swap their names.
+        new = old[::-1] if len(old) == 2 else [self._new_name()]
         names = dict(zip(old, new, strict=True))
         expressions = self._expressions(relation)
         terms = {names.get(name, name): expressions.column(name) for name in relation.columns}
@@ -377,12 +382,14 @@ class _Generator:
 
     def _long_union(self, relation: Relation) -> Relation:
         """Unite more datasets than one stage can read."""
-        if relation.size > 30 or self._chance.random() < 0.7:  # It is slow.
+        # It is slow.
+        if relation.size > 30 or self._chance.random() < 0.7:
             raise Unsuitable
         expressions = self._expressions(relation)
         parts = [relation, self._where(relation, expressions, expressions.alternatives())]
         chosen = self._chance.choices(parts, k=self._chance.choice([6, EDGES_MAX, EDGES_MAX + 2]))
-        side = self._new_name()  # It tells the copies of a row apart.
+        # It tells the copies of a row apart.
+        side = self._new_name()
         calls = [f"with_columns({side}=jr.lit(0))"]
         tables = [f"SELECT *, 0::HUGEINT {side} FROM {relation.table}"]
         for number, part in enumerate(chosen, 1):
@@ -534,7 +541,8 @@ class _Generator:
         sums = [name for name, term in results.items() if term.code.startswith("jr.Sum") and term.kind != ROUNDED]
         for name in sums:
             overflows = f"SELECT 1 FROM {result.table} WHERE NOT {in_range(name, columns[name].kind)}"
-            if self._database.execute(overflows).fetchall():  # The sum must be exact, or fail.
+            # The sum must be exact, or fail.
+            if self._database.execute(overflows).fetchall():
                 if not self._allows_failure:
                     raise Unsuitable
                 result = replace(result, may_fail=True, is_last=True)
@@ -572,9 +580,12 @@ class _Generator:
             lists = [f"{largest} FILTER (NOT isnan({value}))"] * is_float + [f"{largest} FILTER ({value} IS NOT NULL)"]
             return Term(f"jr.TopK(2, {argument})", f"coalesce({', '.join(lists)}, [])[:2]", list_kind(operand.kind))
 
-        if operand.kind == DURATION:  # The sum must fit a type that counts nanoseconds.
+        # The sum must fit a type that counts nanoseconds.
+        if operand.kind == DURATION:
             expressions.unspecified += f" OR abs({value}) > {100 * DAY}"
-        if is_float or reducer in ("Quantile", "Std"):  # Large values could cancel out, and leave a rounding error.
+
+        # Large values could cancel out, and leave a rounding error.
+        if is_float or reducer in ("Quantile", "Std"):
             size = f"abs({as_float(operand)})"
             expressions.unspecified += f" OR {size} > 1e6 AND (isfinite({size}) OR {reducer in ('Quantile', 'Std')})"
 
@@ -728,7 +739,8 @@ class _Generator:
                     selected[new] = f"r.{name}"
 
         fields = ""
-        if how in ("left", "outer") and not (left.size and right.size):  # Only a schema shows an empty side's fields.
+        # Only a schema shows an empty side's fields.
+        if how in ("left", "outer") and not (left.size and right.size):
             fields = f", left_fields={list(left.columns)}, right_fields={list(right.columns)}"
 
         pairs = [
@@ -785,7 +797,8 @@ def _by_key(terms: list[Term]) -> str:
 
 
 def _keys_match(left: Term, right: Term) -> str:
-    if left.kind == right.kind:  # As a key, a NaN equals a NaN, as it does in DuckDB.
+    # As a key, a NaN equals a NaN, as it does in DuckDB.
+    if left.kind == right.kind:
         return f"{left.sql} = {right.sql}"
     return compared(left, "==", right)
 

@@ -89,7 +89,9 @@ STRUCT = Kind("struct", pa.struct([("a", pa.int32()), ("b", pa.string())]), is_k
 
 WORDS = ["", "a", "ab", "b", "Ab", "é", "ß", "z z", " a\t", "10", "9", "-3", "a,b", "😀a", "2024-02-29", "a" * 70]
 DATES = [date(1969, 12, 31), date(1970, 1, 1), date(2024, 2, 29), date(2026, 10, 25), date(2026, 12, 31)]
-TIMES = [  # The middle two are both 02:30 in Berlin.
+
+# The middle two are both 02:30 in Berlin.
+TIMES = [
     datetime(1969, 12, 31, 23, 59, 59),
     datetime(2024, 2, 29, 23, 30),
     datetime(2026, 10, 25, 0, 30),
@@ -260,7 +262,8 @@ def _draw(chance: random.Random, type: pa.DataType, size: int) -> list[Any]:
     if chance.random() < 0.25:  # Skew.
         choices = choices + [chance.choice(choices)] * 4 * len(choices)
     values = chance.choices(choices, k=size)
-    if chance.random() < 0.25:  # Runs of equal values give statistics with which row groups can be skipped.
+    # Runs of equal values give statistics with which row groups can be skipped.
+    if chance.random() < 0.25:
         values.sort(key=choices.index)
     null_share = chance.choice([0, 0, 0, 0.15, 0.15, 0.15, 0.15, 0.15, 0.6, 1])
     return [None if chance.random() < null_share else value for value in values]
@@ -286,7 +289,8 @@ class Tables:
 
     def __init__(self, directory: Path) -> None:
         self.database = duckdb.connect(config={"threads": 1})
-        self.database.execute("PRAGMA disable_optimizer")  # It takes most of the time, and could move a failure.
+        # It takes most of the time, and could move a failure.
+        self.database.execute("PRAGMA disable_optimizer")
         self._directory = directory
         self._sources: dict[int, Source] = {}
 
@@ -364,14 +368,17 @@ def _write(
     if is_columnar and chance.random() < 0.3:
         labels = chance.choice([[-1, 1, 10, 2], [0, None, None, None], ["a", "a", "ab", "b"]])  # In order as paths.
         values[partition] = []
-    if chance.random() < 0.6:  # A writer that infers its types has none for a blank column, nor for an empty input.
+
+    # A writer that infers its types has none for a blank column, nor for an empty input.
+    if chance.random() < 0.6:
         types = types | {name: pa.null() for name in types if all(value is None for value in values[name])}
 
     file_types: dict[str, pa.DataType] = {}
     for index, (start, end) in enumerate(zip([0, *cuts], [*cuts, size], strict=True)):
         names = list(types)
         if is_columnar and cuts and index != 1 and chance.random() < 0.25:
-            missing = names.pop(chance.randrange(len(names)) if index else -1)  # The order of the columns stays.
+            # The order of the columns stays.
+            missing = names.pop(chance.randrange(len(names)) if index else -1)
             values[missing][start:end] = [None] * (end - start)
 
         path = directory / f"{index}.{format}"
@@ -406,7 +413,8 @@ def write_file(table: pa.Table, path: Path, format: str, *, group_rows: int) -> 
     if format == "json":
         path.write_text("".join(f"{json.dumps(row)}\n" for row in table.to_pylist()))
     elif format == "csv":
-        pyarrow.csv.write_csv(table, path)  # It quotes all text, and leaves the field of a null empty.
+        # It quotes all text, and leaves the field of a null empty.
+        pyarrow.csv.write_csv(table, path)
     else:
         with pa.ipc.new_file(path, table.schema) as writer:
             writer.write_table(table, max_chunksize=group_rows)

@@ -144,7 +144,8 @@ def _fork_or_spawn(
         return _posix_spawn(path, argv, environment, **options)
     inherited = []
     for descriptor in range(portability.descriptor_upper_bound()):
-        with contextlib.suppress(OSError):  # The number is unused.
+        # The number is unused.
+        with contextlib.suppress(OSError):
             if os.get_inheritable(descriptor):
                 inherited.append(descriptor)
     request = server.Request(
@@ -159,7 +160,8 @@ def forked_starts(libraries: tuple[str, ...]) -> Iterator[None]:
     if not portability.LINUX:
         yield
         return
-    preloader = _preloader(libraries)  # It records this process's environment before a test changes it.
+    # It records this process's environment before a test changes it.
+    preloader = _preloader(libraries)
     with (
         mock.patch.object(subprocess.Popen, "_execute_child", partialmethod(_fork_or_execute, preloader)),
         mock.patch.object(os, "posix_spawn", partial(_fork_or_spawn, preloader)),

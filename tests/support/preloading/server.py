@@ -65,7 +65,8 @@ def _preload(libraries: list[str]) -> None:
         for module in pkgutil.iter_modules(package.__path__):
             import_module(f"{package.__name__}.{module.name}")
     for name in libraries:
-        with contextlib.suppress(ImportError):  # The tests that need it are skipped.
+        # The tests that need it are skipped.
+        with contextlib.suppress(ImportError):
             import_module(name)
 
     assert "fsspec" not in sys.modules, "it reads its configuration from the environment on import"
@@ -158,7 +159,8 @@ def _exit(status: int) -> None:
 
 
 def main() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # After Ctrl-C, fixtures still need commands to stop their clusters.
+    # After Ctrl-C, fixtures still need commands to stop their clusters.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     _preload(sys.argv[2:])
     with socket.socket(fileno=int(sys.argv[1])) as connection:
         connection.send(b"ready")

@@ -41,5 +41,6 @@ def environment_with(requirement: str, *more: str) -> Path:
     create = [*uv, "venv", "--clear", "--python", sys.executable, "venv"]
     install = [*uv, "pip", "install", "--python", "venv", requirement, *more, "--editable", f"{_ROOT}[delta]"]
     script = f"unset SSL_CERT_FILE; {shlex.join(create)} && {shlex.join(install)}"  # See tests/conftest.py.
-    dependencies = {"dependencies.toml": (_ROOT / "pyproject.toml").read_text()}  # A change gives a new environment.
+    # A change gives a new environment.
+    dependencies = {"dependencies.toml": (_ROOT / "pyproject.toml").read_text()}
     return built(requirement.replace("==", "-"), dependencies, ["sh", "-c", script]).resolve() / "venv/bin"

@@ -9,8 +9,13 @@ from pathlib import Path
 from tests.support.programs.downloads import built
 
 VERSION = "3.5.0"
-STREAMING_VERSION = "2.10.2"  # Not every mirror serves a 3.x jar. This one only adds the pipes to 3.5's MapReduce.
-CLIENT = (f"org.apache.hadoop:hadoop-client-minicluster:{VERSION}",)  # Also has MiniDFSCluster.
+
+# Not every mirror serves a 3.x jar. This one only adds the pipes to 3.5's MapReduce.
+STREAMING_VERSION = "2.10.2"
+
+# Also has MiniDFSCluster.
+CLIENT = (f"org.apache.hadoop:hadoop-client-minicluster:{VERSION}",)
+
 # These come without their own dependencies, which would include a second Hadoop.
 STREAMING = (f"org.apache.hadoop:hadoop-streaming:{STREAMING_VERSION}", "commons-cli:commons-cli:1.2")
 JAVA = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")  # For short runs, this halves the CPU time.

@@ -26,7 +26,8 @@ _TABLE_JARS = (
 _SETTINGS = {
     "spark.master": "local[1]",
     "spark.ui.enabled": "false",
-    "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1",  # The optimizing compiler never pays off here.
+    # The optimizing compiler never pays off here.
+    "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1",
     "spark.log.level": "OFF",
     "spark.sql.shuffle.partitions": "1",
 }

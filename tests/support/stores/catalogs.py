@@ -13,7 +13,8 @@ ICEBERG_VERSION = "1.12.0"
 POSTGRES_DRIVER = "org.postgresql:postgresql:42.7.15"
 
 _REST_SERVER = (
-    f"org.apache.iceberg:iceberg-core:{ICEBERG_VERSION}:tests",  # It has the servlet.
+    # It has the servlet.
+    f"org.apache.iceberg:iceberg-core:{ICEBERG_VERSION}:tests",
     f"org.apache.iceberg:iceberg-core:{ICEBERG_VERSION}",
     f"org.apache.iceberg:iceberg-api:{ICEBERG_VERSION}",
     "org.eclipse.jetty.ee10:jetty-ee10-servlet:12.1.15",

@@ -74,7 +74,8 @@ class FakeStore:
         self._do("delete", path, lambda: self.objects.pop(path, None))
 
     def delete_many(self, paths: Sequence[str]) -> None:
-        for path in reversed(paths):  # A bulk delete is neither atomic nor ordered.
+        # A bulk delete is neither atomic nor ordered.
+        for path in reversed(paths):
             self.delete(path)
 
     def delete_version(self, path: str, version: str) -> bool:
@@ -211,7 +212,8 @@ class RepeatedRequests(FakeStore):
             action()
             return action()
 
-        return super()._do(request, path, action if request == "reserve" else twice)  # That would leak an upload.
+        # That would leak an upload.
+        return super()._do(request, path, action if request == "reserve" else twice)
 
 
 class StaleListings(FakeStore):

@@ -113,7 +113,8 @@ class Handler(BaseHTTPRequestHandler):
         if kind == "multipart":
             mark = self.headers["Content-Type"].partition("boundary=")[2].strip('"')
             _, said, content = self.body.split(f"--{mark}".encode())[0:3]
-            end = b"\r\n" if said.startswith(b"\r\n") else b"\n"  # gcsfs sends the latter.
+            # gcsfs sends the latter.
+            end = b"\r\n" if said.startswith(b"\r\n") else b"\n"
             about = json.loads(said.split(end * 2, 1)[1])
             return self._store(
                 about["name"], content.split(end * 2, 1)[1].removesuffix(end), about.get("metadata") or {}

@@ -14,7 +14,9 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from tests.support.stores.trees import FakeTree
 
 _PREFIX = "/webhdfs/v1"
-BLOCK_BYTES = 1_024  # A file's blocks alternate between the hosts d1 and d0.
+
+# A file's blocks alternate between the hosts d1 and d0.
+BLOCK_BYTES = 1_024
 
 
 class Handler(BaseHTTPRequestHandler):

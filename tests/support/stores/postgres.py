@@ -15,7 +15,8 @@ import pytest
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 
-GUARDED_USER = "guarded"  # The server asks this role for a password, once a test has created it. It trusts all others.
+# The server asks this role for a password, once a test has created it. It trusts all others.
+GUARDED_USER = "guarded"
 
 _AUTHENTICATION = f"host all {GUARDED_USER} 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n"
 _POOL = """
@@ -105,9 +106,11 @@ def postgres(*, fsync: bool = False, wal_level: str = "replica", path: str | Non
     if initdb is None:
         pytest.skip("PostgreSQL is not installed")
     programs = Path(initdb).resolve().parent
-    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # Other users cannot enter pytest's directories.
+    # Other users cannot enter pytest's directories.
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         user = None
-        if os.getuid() == 0:  # It refuses to run as root.
+        # It refuses to run as root.
+        if os.getuid() == 0:
             user = "nobody"
             shutil.chown(directory, user)
         create = [programs / "initdb", "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "data"]

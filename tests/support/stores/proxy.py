@@ -189,7 +189,8 @@ def proxy_before(endpoint: str) -> Iterator[tuple[str, Proxy]]:
     proxy = Proxy(endpoint)
     handler = type("OneProxy", (Handler,), {"proxy": proxy})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
-    server.socket.listen(512)  # Readers open many connections at once.
+    # Readers open many connections at once.
+    server.socket.listen(512)
     server.daemon_threads = True
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()

@@ -18,7 +18,8 @@ _MISSING = {
          "posix_fallocate", "copy_file_range", "splice", "memfd_create", "eventfd", "O_DIRECT", "O_TMPFILE", "O_PATH"],
     errno: ["EREMOTEIO"],
     select: ["epoll"],
-    socket: ["SOCK_SEQPACKET", "TCP_USER_TIMEOUT", "SO_PEERCRED"],  # macOS has the first, but not for Unix sockets.
+    # macOS has the first, but not for Unix sockets.
+    socket: ["SOCK_SEQPACKET", "TCP_USER_TIMEOUT", "SO_PEERCRED"],
     time: ["CLOCK_BOOTTIME"],
 }  # fmt: skip
 _GLIBC = {"prctl", "mallopt", "malloc_trim"}
@@ -54,5 +55,8 @@ def _checked_readlink(path, **options):
 for _module, _names in _MISSING.items():
     for _name in _names:
         vars(_module).pop(_name, None)
-os.readlink = _checked_readlink  # readlink raises no audit event.
+
+# readlink raises no audit event.
+os.readlink = _checked_readlink
+
 sys.addaudithook(_audit)

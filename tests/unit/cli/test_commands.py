@@ -187,7 +187,8 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
             ["run", "wordcount.py", "in.txt", "--output", "out", "--masters", "3"],
             "cannot be combined with --masters",
         ),
-        (["cluster", "up", "--ray", "nowhere"], "jobrunner: Ray"),  # Invalid address, or Ray is not installed.
+        # Invalid address, or Ray is not installed.
+        (["cluster", "up", "--ray", "nowhere"], "jobrunner: Ray"),
         (["cluster", "up", "--slots", "0"], "--slots must be at least 1, not 0"),
         (["cluster", "down", "--dir", "none"], "no cluster directory 'none'"),
         (["master", "--config", "none", "--id", "0"], "no file 'none'"),
@@ -272,7 +273,8 @@ def test_os_error_prints_one_line(masters: FakeMasters, monkeypatch: pytest.Monk
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("jobrunner.cli.commands.jobs.jobs_text", full)
-    monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # CliRunner's stdout has no fd.
+    # CliRunner's stdout has no fd.
+    monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)
     assert invoke("jobs", status=2) == ("", "jobrunner: [Errno 28] No space left on device: '<stdout>'\n")
 
 

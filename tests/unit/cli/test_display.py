@@ -28,7 +28,8 @@ def test_user_output_is_shown_once_in_complete_lines(tmp_path: Path) -> None:
     (second / "stderr").write_text("warning\n")
     (second / "traceback").write_text("not printed\n")
     printed.poll()
-    assert shown == []  # Polling is rate-limited.
+    # Polling is rate-limited.
+    assert shown == []
     now[0] += 1
     printed.poll()
     assert shown == ["one", "warning"]

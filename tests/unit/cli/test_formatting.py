@@ -213,13 +213,16 @@ def test_plain_display_rate_limits_progress_lines() -> None:
 
     assert shown(changed(running, done=0)) == 2  # The heading and the first progress line.
     assert shown(changed(running, done=0)) == 0
-    assert shown(changed(running, done=1)) == 0  # Only the counts changed, within the rate limit.
+    # Only the counts changed, within the rate limit.
+    assert shown(changed(running, done=1)) == 0
     assert shown(changed(running, done=1, failed=1)) == 1
     installing = msgspec.structs.replace(changed(running, done=1, failed=1), waiting_for="its workers")
-    assert shown(installing) == 1  # Shown immediately, since the next update may be minutes away.
+    # Shown immediately, since the next update may be minutes away.
+    assert shown(installing) == 1
     clock[0] = 1.5
     assert shown(changed(running, done=2, failed=1)) == 1
-    assert shown(changed(running, done=3, failed=1)) == 1  # The stage is done.
+    # The stage is done.
+    assert shown(changed(running, done=3, failed=1)) == 1
     assert shown(changed(status_of(JobState.COMMITTED), done=3, failed=1)) == 1
 
 

@@ -74,7 +74,8 @@ def test_dumb_terminal_gets_plain_progress_lines(monkeypatch: pytest.MonkeyPatch
             display.show(status_of(JobState.RUNNING))
     shown = b""
     while b"running: map 1/3" not in shown:
-        shown += os.read(ours, 10_000)  # A read may return a single line. Reading past the end raises OSError.
+        # A read may return a single line. Reading past the end raises OSError.
+        shown += os.read(ours, 10_000)
     os.close(ours)
 
 

@@ -51,7 +51,8 @@ def five_masters(path: Path, settings: dict[str, object]) -> ClusterDir:
         ({**PAXOS, "cluster.preferred_leaders": "-1"}, "separated by commas"),
     ],
 )
-@pytest.mark.long  # It checks more where the extras are installed.
+# It checks more where the extras are installed.
+@pytest.mark.long
 def test_unsafe_or_meaningless_settings_create_no_cluster(
     tmp_path: Path, settings: dict[str, object], said: str
 ) -> None:

@@ -65,7 +65,8 @@ def test_interrupt_of_a_starting_fork_server_is_silent(capfd: pytest.CaptureFixt
     """Ctrl-C reaches it until it has its own process group, which is while a dataset is planned."""
     fork_server = start_fork_server(one_job=True)
     status = Path(f"/proc/{fork_server.pid}/status")
-    with contextlib.suppress(OSError):  # Wait until Python would raise KeyboardInterrupt.
+    # Wait until Python would raise KeyboardInterrupt.
+    with contextlib.suppress(OSError):
         while not int(status.read_text().partition("SigCgt:")[2].split()[0], 16):
             os.sched_yield()
     os.kill(fork_server.pid, signal.SIGINT)

@@ -120,7 +120,8 @@ def test_non_ray_server_is_detected(says: bytes | None, monkeypatch: pytest.Monk
         finally:
             done.set()
             thread.join()
-    assert not is_reachable(address, settings)  # The port is now closed.
+    # The port is now closed.
+    assert not is_reachable(address, settings)
 
 
 def test_certificates_ship_with_files_and_paths_are_rewritten(tmp_path: Path) -> None:

@@ -108,7 +108,8 @@ class ElasticCluster:
         for worker in [worker for worker in self.sessions if worker not in self.pool.workers]:
             session = self.sessions.pop(worker)
             self.masters.propose(EndSession(session, "stopped"))
-            self.masters.state.sessions.lost.clear()  # Unlike real workers, these reuse their directories.
+            # Unlike real workers, these reuse their directories.
+            self.masters.state.sessions.lost.clear()
             self.masters.state.sessions.draining.pop(f"dir{worker.number}", None)
             del self.masters.held[session]
         for worker in self.pool.workers:

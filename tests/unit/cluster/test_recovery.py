@@ -37,7 +37,8 @@ def make(path: Path, *, odd: int | None = None) -> ClusterDir:
             cluster, master_id, keys=master_id + 1, stops=cluster.file.masters[odd].member if odd is not None else ""
         )
     for daemon in cluster.file.masters:
-        daemon.joins = daemon.id == 1  # Simulate an added or replacement master.
+        # Simulate an added or replacement master.
+        daemon.joins = daemon.id == 1
     cluster.write()
     return cluster
 
@@ -198,7 +199,8 @@ def test_restored_cluster_has_new_id_and_same_state(tmp_path: Path) -> None:
     assert read.cluster_id != cluster.cluster_id and read.token != cluster.token
     assert read.file.slots == cluster.file.slots
     for daemon in read.file.masters:
-        read.init_master(daemon.id)  # Like `cluster up`; existing directories are unchanged.
+        # Like `cluster up`; existing directories are unchanged.
+        read.init_master(daemon.id)
         assert keys_of(read.path / f"master-{daemon.id}") == ["key0", "key1", "key2"]
 
 

@@ -90,7 +90,8 @@ def test_only_renames_and_syncs_happen_while_staged_parts_match_globs(tmp_path: 
     commit.publish(winners)
     assert strays(tmp_path) == []
     commit.clean_up()
-    fill = ["rename"] * 4 + ["sync_directory"] * 2  # The first of four files has moved; _SUCCESS is last.
+    # The first of four files has moved; _SUCCESS is last.
+    fill = ["rename"] * 4 + ["sync_directory"] * 2
     assert exposed == [*fill, "rename", "rename", "sync_directory", *["rename"] * 4]
 
 

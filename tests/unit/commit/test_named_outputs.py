@@ -134,7 +134,8 @@ def test_partitions_are_hidden_until_published_and_once_replaced(tmp_path: Path)
     commit.publish(winners)
     assert sorted(tmp_path.rglob("*.txt")) == sorted(tmp_path / "out" / name for name in PARTITIONS[1:])
     commit.clean_up()
-    commit.publish(winners)  # A repeated step needs no listing.
+    # A repeated step needs no listing.
+    commit.publish(winners)
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("[]")])

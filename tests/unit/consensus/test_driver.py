@@ -32,7 +32,8 @@ def test_new_group_elects_leader_immediately(protocol: type[Engine], tmp_path: P
     """Otherwise an embedded job would wait for an election timeout before starting."""
 
     async def body(group: Group) -> None:
-        assert (await group.leader()).member == "m1"  # The deadline is half the election timeout.
+        # The deadline is half the election timeout.
+        assert (await group.leader()).member == "m1"
 
     play(protocol, tmp_path, 3, body, LONG_TIMEOUTS)
 
@@ -107,9 +108,11 @@ def test_leader_disconnect_triggers_early_election(protocol: type[Engine], tmp_p
         for member in group.members:
             await group.start(member.id, campaign=member.master_id == 1)
         leader = await group.leader()
-        await leader.propose(add(1))  # Followers must know the leader to notice its loss.
+        # Followers must know the leader to notice its loss.
+        await leader.propose(add(1))
         await group.kill(leader.member)
-        await group.leader()  # The deadline is half the election timeout.
+        # The deadline is half the election timeout.
+        await group.leader()
 
     play(protocol, tmp_path, 3, body)
 

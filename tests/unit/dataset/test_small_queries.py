@@ -55,7 +55,8 @@ def test_each_result_needs_no_cluster(capsys: pytest.CaptureFixture[str]) -> Non
     assert rows.collect() == rows.to_arrow().to_pylist() == [{"x": 0}, {"x": 1}, {"x": 2}]
     rows.show()
     assert "int64" in capsys.readouterr().out
-    register_classes([ClusterStarted])  # As an earlier job with classes does.
+    # As an earlier job with classes does.
+    register_classes([ClusterStarted])
     assert jr.from_items([1, 1]).distinct().collect() == [1]
 
 
@@ -174,7 +175,8 @@ assert not [name for name in sys.modules if name.startswith(unwanted)]
 """
 
 
-@pytest.mark.long  # It checks more where the extras are installed.
+# It checks more where the extras are installed.
+@pytest.mark.long
 def test_process_is_untouched_and_killed_queries_are_deleted(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("x\n1\n1\n")
     (tmp_path / "jobrunner-result-killed").mkdir()

@@ -33,7 +33,8 @@ def summed(sizes: list[int], maps: int = 1, index_bytes: int = 0) -> PartitionSi
         (BY_SIZE, [1_000] * 8, []),
         (BY_SIZE, [10, 10, 10, 200, 10, 10, 10, 10], [(0, 3), (3, 4), (4, 8)]),
         (FOR_USER, [1] * 4, []),
-        (FOR_USER, [0, 1, 0, 90], [(0, 3), (3, 4)]),  # Only empty partitions are saved.
+        # Only empty partitions are saved.
+        (FOR_USER, [0, 1, 0, 90], [(0, 3), (3, 4)]),
         (FOR_USER, [1] * 8, [(0, 2), (2, 4), (4, 6), (6, 8)]),
         (BalancingRule(), [1, 0, 0, 0], []),
     ],

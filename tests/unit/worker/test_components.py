@@ -78,7 +78,8 @@ def test_log_is_read_in_chunks(tmp_path: Path) -> None:
 
 def test_oldest_job_logs_are_pruned_first(tmp_path: Path) -> None:
     """Nothing else deletes them, so they would fill the disk."""
-    prune_logs(str(tmp_path), 2)  # No job has written logs yet.
+    # No job has written logs yet.
+    prune_logs(str(tmp_path), 2)
     for name in ("j-1", "j-2", "j-3"):
         (tmp_path / "jobs" / name / "logs" / "map" / "0" / "0").mkdir(parents=True)
         (tmp_path / "jobs" / name / "logs" / "map" / "0" / "0" / "stderr").write_text("x")
@@ -296,7 +297,8 @@ def raised_by_arrow() -> BaseException:
         (raised(KeyboardInterrupt()), EndCause.EXCEPTION),
         (raised(Fatal("x")), EndCause.FATAL),
         (raised(MemoryError()), EndCause.MEMORY),
-        (raised(OSError(28, "full")), EndCause.EXCEPTION),  # This frame counts as user code.
+        # This frame counts as user code.
+        (raised(OSError(28, "full")), EndCause.EXCEPTION),
         (raised_by_us(), EndCause.STORAGE),
         (raised_by_arrow(), EndCause.STORAGE),
         (StorageFailed("x"), EndCause.STORAGE),

@@ -24,7 +24,10 @@ from jobrunner.support.errors import Denied
 COOKIE_TTL_S = 12 * 3600
 READS = ("GET", "HEAD")
 JSON = "application/json"
-_OWN_SITES = ("same-origin", "none")  # "none": the user typed the URL or opened a bookmark.
+
+# "none": the user typed the URL or opened a bookmark.
+_OWN_SITES = ("same-origin", "none")
+
 _BEARER = "Bearer "
 
 

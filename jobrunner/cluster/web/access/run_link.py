@@ -5,7 +5,8 @@ Its ticket, a one-time password, is derived from the cluster token, so a master 
 
 import hmac
 
-RUN_USER = "run"  # The user name of a browser that signs in with the link.
+# The user name of a browser that signs in with the link.
+RUN_USER = "run"
 
 
 def run_ticket(cluster_token: str, master_id: int) -> str:

@@ -27,7 +27,9 @@ from jobrunner.support.system.clock import DurationCounts
 # A client that follows events sends the log index of its last event in the `jobrunner-index` header. A cached response
 # built at or after that index reflects everything the client has seen. Requests without the header bypass the cache.
 
-_CACHE_TTL_S = 1.0  # Maximum staleness of values that change without a log entry, such as the time left.
+# Maximum staleness of values that change without a log entry, such as the time left.
+_CACHE_TTL_S = 1.0
+
 _CACHE_ENTRIES_MAX = 64
 
 
@@ -69,10 +71,17 @@ def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
 
 
 CONCURRENT_REQUESTS_MAX = 8  # Leaves the master time for its other work.
-_PERMIT_TIMEOUT_S = 2.0  # How long further requests wait before they are rejected.
+
+# How long further requests wait before they are rejected.
+_PERMIT_TIMEOUT_S = 2.0
+
 _COMPRESS_BYTES_MIN = 4096
-_GZIP_LEVEL = 1  # Fastest. Higher levels barely shrink the large responses, which list tasks.
-INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen by a client.
+
+# Fastest. Higher levels barely shrink the large responses, which list tasks.
+_GZIP_LEVEL = 1
+
+# The last log entry reflected in a response or seen by a client.
+INDEX = "jobrunner-index"
 
 
 class App:

@@ -88,7 +88,8 @@ class EventStreams:
                     batch = await self._shared_batch_after(source, job, batch)
                     await reauthenticate(request)
         except (ConnectionError, TimeoutError, JobrunnerError) as error:
-            logger.debug("event stream closed: %s", error)  # The client is gone or will reconnect.
+            # The client is gone or will reconnect.
+            logger.debug("event stream closed: %s", error)
         finally:
             self.count -= 1
         return stream

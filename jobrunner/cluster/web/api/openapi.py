@@ -69,7 +69,8 @@ def _as_response(schema: dict[str, Any]) -> dict[str, Any]:
     """Adapt the schema of a struct to its JSON in responses, which has no type tag and omits no field."""
     if "properties" not in schema:
         return schema
-    schema.pop("additionalProperties", None)  # Responses may gain fields at any time.
+    # Responses may gain fields at any time.
+    schema.pop("additionalProperties", None)
     fields = schema["properties"]
     fields.pop(Message.__struct_config__.tag_field, None)
     for field in fields.values():

@@ -438,7 +438,8 @@ _TEXT = "text/plain"
 _SUBMIT = AccessRole.SUBMIT
 _OPERATE = AccessRole.OPERATE
 
-TABLE = RouteTable(  # A route with `waits` mostly waits for other processes, so the concurrency limit exempts it.
+# A route with `waits` mostly waits for other processes, so the concurrency limit exempts it.
+TABLE = RouteTable(
     (
         Route(method="GET", path="/jobs", handler=list_jobs),
         Route(method="GET", path="/jobs/{job}", handler=get_job),

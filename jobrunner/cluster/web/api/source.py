@@ -44,7 +44,8 @@ class ApiBackend(Protocol):
         ...
 
 
-_FALLBACKS_MAX = 2  # If an attempt's worker is unreachable, ask this many other workers for its log.
+# If an attempt's worker is unreachable, ask this many other workers for its log.
+_FALLBACKS_MAX = 2
 
 
 async def read_log(

@@ -41,7 +41,8 @@ HEADERS = {
 }
 
 
-_STATUSES: dict[type[JobrunnerError], int] = {  # The first matching class wins.
+# The first matching class wins.
+_STATUSES: dict[type[JobrunnerError], int] = {
     SpecError: 400,
     UnknownJob: 404,
     Denied: 403,
@@ -82,7 +83,9 @@ class HttpFrontEnd:
             response = await self._dispatch(request)
         except (Denied, SpecError, Unavailable) as error:
             response = problem_of(error)
-        if not response.prepared:  # An event stream has already sent its headers.
+
+        # An event stream has already sent its headers.
+        if not response.prepared:
             for name, value in HEADERS.items():
                 response.headers.setdefault(name, value)
             response.headers.setdefault("Cache-Control", "no-store")
@@ -115,7 +118,9 @@ class HttpFrontEnd:
         request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:
             on_authenticated(request)
-        if path == TICKETS and request.method == "POST":  # A ticket is a single-use code for a browser's sign-in.
+
+        # A ticket is a single-use code for a browser's sign-in.
+        if path == TICKETS and request.method == "POST":
             return await self.login.handle_tickets(request, caller)
         return await self._handle(request, caller)
 
@@ -152,7 +157,9 @@ def problem_of(error: JobrunnerError, status: int = 0) -> web.Response:
 
 logger = logging.getLogger(__name__)
 
-_AUTHENTICATION_TIMEOUT_S = 60.0  # Unauthenticated connections are closed after this. Browsers reconnect.
+# Unauthenticated connections are closed after this. Browsers reconnect.
+_AUTHENTICATION_TIMEOUT_S = 60.0
+
 _CLOSE_TIMEOUT_S = 0.1
 _CERTIFICATE_POLL_S = 60.0
 _RETRY_S = 10.0

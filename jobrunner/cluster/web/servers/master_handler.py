@@ -19,7 +19,8 @@ from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.errors import NotLeader, Unavailable
 
-_BEHIND_MAX = 10_000  # A master with more unapplied log entries than this fails the readiness probe.
+# A master with more unapplied log entries than this fails the readiness probe.
+_BEHIND_MAX = 10_000
 
 
 class MasterBackend:
@@ -119,7 +120,8 @@ class MasterWebHandler:
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),
             HealthCheck("leader", ok=status.leader is not None and not self._parts.master.is_stale()),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
-            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),  # It has copied jobs' large blobs.
+            # It has copied jobs' large blobs.
+            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),
             HealthCheck("voter", ok=is_voter),
         ]
 

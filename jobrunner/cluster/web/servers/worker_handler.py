@@ -47,7 +47,9 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
     ]  # fmt: skip
 
 
-_CACHE_S = 10.0  # A revoked token may still be accepted for this long.
+# A revoked token may still be accepted for this long.
+_CACHE_S = 10.0
+
 _CACHED_USERS_MAX = 1_000
 
 

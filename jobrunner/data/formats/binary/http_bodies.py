@@ -16,7 +16,9 @@ _CHUNK_HEADER = re.compile(rb"[ \t]*([0-9a-fA-F]{1,16})[ \t]*(?:;[^\r\n]*)?\r?\n
 _TRUNCATED_CHUNK_HEADER = re.compile(rb"[ \t]*[0-9a-fA-F]{0,16}[ \t]*(?:;[^\r\n]*)?\r?")
 # Encoding names that mean "not encoded". Most are invalid, but servers send them and browsers ignore them.
 _NO_CODING = ("", "identity", "none", "binary", "8bit", "utf-8", "utf8")
-_READ_BYTES = 1 << 12  # Reads are small, because Arrow discards all output of a read that fails.
+
+# Reads are small, because Arrow discards all output of a read that fails.
+_READ_BYTES = 1 << 12
 
 
 def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> tuple[bytes, str]:
@@ -59,7 +61,8 @@ def _decode_chunked(body: bytes, size_max: int) -> Iterator[bytes]:
     offset = 0
     while header := _CHUNK_HEADER.match(body, offset):
         if not (size := int(header[1], 16)):
-            return  # Trailer fields may follow.
+            # Trailer fields may follow.
+            return
         offset = header.end() + size
         yield body[header.end() : offset]
         if body[offset : offset + 2] in (b"", b"\r"):

@@ -33,7 +33,10 @@ MAGIC = b"SEQ\x06"
 _INT = struct.Struct(">i")
 _SYNC_ESCAPE = b"\xff\xff\xff\xff"
 _MARKER_BYTES = 16
-_RECORDS_PER_LIST = 4_096  # A compressed block always yields one list, regardless of size.
+
+# A compressed block always yields one list, regardless of size.
+_RECORDS_PER_LIST = 4_096
+
 _BLOCK_BYTES = 1 << 20  # The uncompressed size of a written block, as in Hadoop.
 CODECS = {
     "DefaultCodec": "deflate",
@@ -296,7 +299,8 @@ def _read_vint(file: BinaryIO) -> int:
     if not head:
         raise EOFError("unexpected end of file in an integer")
     first = head[0]
-    if first > 127:  # Java's bytes are signed.
+    # Java's bytes are signed.
+    if first > 127:
         first -= 256
     if first >= -112:
         return first
@@ -405,7 +409,8 @@ def _encode(column: pa.ChunkedArray, name: str, role: str) -> list[bytes]:
 
 
 def _encode_vint(number: int) -> bytes:
-    if -112 <= number <= 127:  # `_read_vint` explains the ranges.
+    # `_read_vint` explains the ranges.
+    if -112 <= number <= 127:
         return bytes([number & 0xFF])
     if number < 0:
         magnitude = ~number

@@ -43,9 +43,15 @@ MAGIC = b"WARC/"
 _TYPES = ("warcinfo", "response", "resource", "request", "metadata", "revisit", "conversion", "continuation")
 _LINE_ENDS = (b"\r\n", b"\n")
 _BUFFER_BYTES = 1 << 16
-_VERIFIED_BYTES_MIN = 1 << 16  # Larger than any uncompressed deflate block. See the module docstring.
+
+# Larger than any uncompressed deflate block. See the module docstring.
+_VERIFIED_BYTES_MIN = 1 << 16
+
 _HEADER_BYTES_MAX = 1 << 24
-_UNCOMPRESSED_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
+
+# With n ranges, the headers of an uncompressed file are read about n / 2 times.
+_UNCOMPRESSED_RANGES_MAX = 16
+
 _LIST_RECORDS_MAX = 4_096
 _LIST_BYTES_MAX = 1 << 21
 _SHOWN_BYTES = 1 << 16  # How much of a bad record's block is reported.

@@ -184,7 +184,8 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
     has_large_blocks = True  # Makes range partitioning sample whole files instead of small byte ranges.
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        return set(range(len(files)))  # The indices of the files that cannot be split.
+        # The indices of the files that cannot be split.
+        return set(range(len(files)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self.open_source().range_reader(byte_range)

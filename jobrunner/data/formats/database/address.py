@@ -26,7 +26,10 @@ _SECRET_PARAMETER = re.compile(r"[?&]\s*\w*(?:password|passwd|pwd|secret|_key)\s
 _NAME_PART = r'"(?:[^"]|"")+"|[^."][^.]*'
 _TABLE = re.compile(rf"(?:(?P<schema>{_NAME_PART})\.)?(?P<name>{_NAME_PART})")
 _QUOTED = re.compile(r'"(?:[^"]|"")+"')
-_POSTGRESQL_NAME_BYTES_MAX = 63  # The server silently truncates longer names.
+
+# The server silently truncates longer names.
+_POSTGRESQL_NAME_BYTES_MAX = 63
+
 _DRIVERS = ("psycopg", "sqlite3")
 _UNDEFINED_TABLE = "42P01"
 _SQLITE_TRANSIENT = ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_FULL")

@@ -31,7 +31,8 @@ from jobrunner.data.formats.scans import ScanFilter, UnreadableSourceError
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 
-_QUERY = "query"  # A placeholder for the input URL when the input is a query.
+# A placeholder for the input URL when the input is a query.
+_QUERY = "query"
 
 
 class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
@@ -153,7 +154,8 @@ class SqlSource(DataSource):
             raise UnreadableSourceError(error.message) from error
 
     def _scan(self, relations: Sequence[Relation]) -> TableScan:
-        from jobrunner.data.formats.database.reading import DatabaseScan  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.database.reading import DatabaseScan
 
         return DatabaseScan(parse_address(self.format.url), relations, self.format.columns, self.format.partition_on)
 
@@ -166,7 +168,8 @@ class SqlSource(DataSource):
             yield from scan.select(scan.schema.names, ScanFilter()).splits(context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
-        from jobrunner.data.formats.database import reading  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.database import reading
 
         return reading.read_split(parse_address(self.format.url), split)
 

@@ -22,13 +22,15 @@ class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return "jobrunner.data.formats.database.writing.writer", f"jobrunner.commit.database.{self.target.address.kind}"
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
-        from jobrunner.data.formats.database.writing.writer import check_schema  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.database.writing.writer import check_schema
 
         check_schema(schema, self.target)
         return schema
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        from jobrunner.data.formats.database.writing.writer import BlockWriter  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.database.writing.writer import BlockWriter
 
         return BlockWriter(stream, schema, self.target)
 
@@ -45,6 +47,7 @@ class _PlannedDatabaseSink(DataSink):
         self.required_extra = EXTRAS[format.target.address.kind]
 
     def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
-        from jobrunner.data.formats.database.writing.writer import adapt_rows  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.database.writing.writer import adapt_rows
 
         adapt_rows(rows, self.format.target)

@@ -23,12 +23,19 @@ from jobrunner.data.columns.arrow import Bytes, Integers, Mask, array_of, binary
 from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
 
-HEADER_BYTES = 19  # The signature, the flags and the length of the header extension, which precede the first row.
+# The signature, the flags and the length of the header extension, which precede the first row.
+HEADER_BYTES = 19
+
 TRAILER = b"\xff\xff"
 
-_PADDING = bytes(128)  # Prevents out-of-bounds reads: values are gathered even for a NULL at the buffer's end.
+# Prevents out-of-bounds reads: values are gathered even for a NULL at the buffer's end.
+_PADDING = bytes(128)
+
 _DAY_US = 86_400_000_000
-_EPOCH_DAYS = 10_957  # PostgreSQL counts from 2000, and Arrow from 1970.
+
+# PostgreSQL counts from 2000, and Arrow from 1970.
+_EPOCH_DAYS = 10_957
+
 _INT32 = np.iinfo(np.int32)
 _INT64 = np.iinfo(np.int64)
 _LENGTH = struct.Struct(">i")
@@ -178,7 +185,8 @@ def _decode_lists(cells: Cells, data_type: pa.DataType) -> pa.Array:
     while pa.types.is_list(levels[-1].value_type):
         levels.append(levels[-1].value_type)
     shapes = _array_shapes(cells, len(levels))
-    header_bytes = 12 + 8 * len(levels)  # Three int32 fields, and two more for each dimension.
+    # Three int32 fields, and two more for each dimension.
+    header_bytes = 12 + 8 * len(levels)
     items = _locate_items(cells, header_bytes, counts=shapes.prod(axis=0))
     array = decode(items, levels[-1].value_type)
     for depth in reversed(range(len(levels))):

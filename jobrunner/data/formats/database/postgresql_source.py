@@ -52,7 +52,10 @@ _SENT_AS_TEXT = ("numeric", "jsonb", "char", "name", "citext", "enum", "timetz")
 _NUMERIC = re.compile(r"numeric\((?P<precision>\d+),(?P<scale>-?\d+)\)")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DIMENSIONS_MAX = 6  # PostgreSQL's limit.
-_FLOAT_INTEGER_MAX = 1 << 53  # A float represents every integer up to this one exactly.
+
+# A float represents every integer up to this one exactly.
+_FLOAT_INTEGER_MAX = 1 << 53
+
 _OFFSET_S_MAX = 15 * 3_600  # PostgreSQL refuses zones that are much further from UTC.
 
 # Synchronized and parallel scans are disabled, because their row order varies and a retried task would produce a
@@ -103,7 +106,8 @@ class _PostgresqlSource(DatabaseSource):
         """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
         (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
         name, schema, type_class, category, item, base, base_modifier = row
-        if type_class == "d":  # A domain. Below, "e" is an enum, "b" a base type, and the category "A" an array.
+        # A domain. Below, "e" is an enum, "b" a base type, and the category "A" an array.
+        if type_class == "d":
             return self._type_name(base, base_modifier)
         if type_class == "e":
             return "enum"

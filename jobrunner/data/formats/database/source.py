@@ -18,7 +18,10 @@ from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import BadInput, SpecError
 
 SAMPLE_ROWS = 10_000
-BATCH_BYTES = 8 << 20  # A batch ends with the row that reaches this size.
+
+# A batch ends with the row that reaches this size.
+BATCH_BYTES = 8 << 20
+
 BATCH_ROWS = 1 << 16
 ALWAYS = "1 = 1"  # The SQL condition that every row satisfies.
 

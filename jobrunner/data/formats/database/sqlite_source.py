@@ -57,10 +57,16 @@ _AFFINITIES = (
     ("REAL|FLOA|DOUB", pa.float64()),
 )
 _DECIMAL = re.compile(r"(DECIMAL|NUMERIC)[A-Z_ ]*\(\s*(?P<precision>\d+)\s*(,\s*(?P<scale>\d+)\s*)?\)")
-_RENAMED_COLUMN = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # A view adds such a suffix to duplicate column names.
+
+# A view adds such a suffix to duplicate column names.
+_RENAMED_COLUMN = re.compile(r"(?P<name>.*):\d+", re.DOTALL)
+
 _INT64_RANGE = range(-(1 << 63), 1 << 63)
 _VALUE_BYTES = 32  # The memory overhead of a Python value, excluding its content.
-_AS_NUMBER_SQL = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
+
+# SQLite would compare a bare number with a TEXT column as text.
+_AS_NUMBER_SQL = "CAST({} AS NUMERIC)"
+
 _CONVERSION_ERRORS = (ColumnTypeError, text_types.TextParseError, pa.ArrowInvalid)
 
 

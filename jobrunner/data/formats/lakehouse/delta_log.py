@@ -78,7 +78,10 @@ LOG = "_delta_log"
 
 _EPOCH = date(1970, 1, 1)
 _OUTCOME_VERSIONS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
-_JOB_KEY = "jobrunner.job"  # This key and the next are stored in `commitInfo`, so the table's history shows them.
+
+# This key and the next are stored in `commitInfo`, so the table's history shows them.
+_JOB_KEY = "jobrunner.job"
+
 _OUTCOME_KEY = "jobrunner.outcome"
 _PREPARED_PREFIX = "jobrunner.prepared."  # With a job id, names the application transaction of `_prepare_schema`.
 _ABSOLUTE_URI = re.compile(r"[a-z][a-z0-9+.-]*:/")
@@ -115,7 +118,10 @@ _COLUMN_RULES = {
 }
 # If old log entries were deleted, a delayed request could recreate one, and would appear to have committed.
 _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
-_UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
+
+# The punctuation that deltalake leaves as it is in the paths of the log.
+_UNESCAPED = "/=+,@()!$&';:"
+
 # deltalake reports an object store's HTTP status only in its error messages.
 _BUSY_ERROR = re.compile(r"429 Too Many Requests|503 Service Unavailable")
 _WRONG_REGION_ERROR = re.compile(r"400 Bad Request|403 Forbidden|redirect without LOCATION")
@@ -393,7 +399,8 @@ class _DeltaSnapshot(TableSnapshot):
     def was_rolled_back(self, job: JobId, base: int) -> bool:
         if self.version <= base + 1:
             return False
-        version = self.version  # The version that the current rows derive from, following restores backwards.
+        # The version that the current rows derive from, following restores backwards.
+        version = self.version
         for entry in self._request(lambda table: table.history(self.version - base)):
             if entry.get(_JOB_KEY) == job:
                 return int(entry["version"]) > version

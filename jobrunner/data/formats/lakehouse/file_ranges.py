@@ -25,9 +25,16 @@ from jobrunner.data.formats.tabular.value_ranges import (
 
 _PHYSICAL_NAME = b"delta.columnMapping.physicalName"
 _TEXT_TYPES = (pa.string(), pa.binary())
-_AFTER_ALL_TEXT = b"\xff"  # This byte never occurs in UTF-8.
-_TRUNCATION_SUFFIX = re.compile(b"(\x7f|\xef\xbf\xbd|\xf4\x8f\xbf\xbf)+\\Z")  # Spark adds it to a truncated maximum.
-_EXACT_IN_FLOAT_MAX = 10**15  # A float64 preserves 15 decimal digits.
+
+# This byte never occurs in UTF-8.
+_AFTER_ALL_TEXT = b"\xff"
+
+# Spark adds it to a truncated maximum.
+_TRUNCATION_SUFFIX = re.compile(b"(\x7f|\xef\xbf\xbd|\xf4\x8f\xbf\xbf)+\\Z")
+
+# A float64 preserves 15 decimal digits.
+_EXACT_IN_FLOAT_MAX = 10**15
+
 _FLOAT32_RELATIVE_ERROR = 1e-6
 _FLOAT32_ABSOLUTE_ERROR = 1e-37
 _MILLISECOND_US = 1_000
@@ -91,7 +98,9 @@ def _widen_bound(bound: Any, data_type: pa.DataType, *, sign: int) -> Bound:
         if abs(bound) >= _EXACT_IN_FLOAT_MAX:
             return None
         return checked_bound(bound + sign, data_type)
-    if pa.types.is_timestamp(data_type):  # The log has only millisecond precision.
+
+    # The log has only millisecond precision.
+    if pa.types.is_timestamp(data_type):
         widened = checked_bound(bound + sign * _MILLISECOND_US, data_type)
         return _widen_if_before_1900(widened, units_per_day=DAY_US, sign=sign)
     if data_type == pa.date32():

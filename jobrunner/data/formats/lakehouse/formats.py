@@ -91,7 +91,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             )
 
     def _check_merge_options(self) -> None:
-        mode = "merge" if self.mode == "overwrite" and self.on else self.mode  # This merges into an empty table.
+        # This merges into an empty table.
+        mode = "merge" if self.mode == "overwrite" and self.on else self.mode
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(mode=mode)
         if self.delete_if and self.delete_if in [field.column for field in self.open_sink().partition_fields()]:
             raise SpecError(f"cannot partition by {self.delete_if!r}: the delete_if column is not stored")

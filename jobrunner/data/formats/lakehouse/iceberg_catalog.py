@@ -108,7 +108,10 @@ _OUTCOME_KEY = "jobrunner.outcome"
 _TRANSACTION_KEY = "jobrunner.transaction"
 _RECORDED_PROPERTIES = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
-_DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
+
+# The last two are older.
+_DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")
+
 _JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
 # Each metadata file repeats all snapshots and marks, so keeping the old files would take quadratic space.
 _DELETE_OLD_METADATA = TableProperties.METADATA_DELETE_AFTER_COMMIT_ENABLED
@@ -292,7 +295,8 @@ class IcebergCatalog(LakehouseTable):
             return TransactionState.ENDED
         if isinstance(error, REJECTIONS):
             return TransactionState.REJECTED
-        return TransactionState.OPEN  # The request may still take effect.
+        # The request may still take effect.
+        return TransactionState.OPEN
 
 
 def _snapshot_updates(
@@ -345,7 +349,8 @@ def _schema_and_spec(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
     fields = [
         IcebergPartitionField(
             source_id=schema.find_field(field.column).field_id,
-            field_id=1_000 + number,  # Iceberg numbers partition fields from 1000.
+            # Iceberg numbers partition fields from 1000.
+            field_id=1_000 + number,
             transform=parse_transform(field.transform),
             name=field.name,
         )
@@ -590,7 +595,8 @@ class _IcebergSnapshot(TableSnapshot):
 
     def is_placeholder(self) -> bool:  # Whether the table was created only to record that a job aborted.
         summary = self._snapshot.summary if self._snapshot else None
-        is_first = self._table.metadata.next_sequence_number() == 2  # Counting snapshots would miss expired ones.
+        # Counting snapshots would miss expired ones.
+        is_first = self._table.metadata.next_sequence_number() == 2
         return is_first and summary is not None and summary[_OUTCOME_KEY] == JobOutcome.ABORTED
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
@@ -663,7 +669,8 @@ def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.Update
         update.AssertCurrentSchemaId(current_schema_id=old.schema_id),  # type: ignore[call-arg]
         update.AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
     )
-    if (mapping := metadata.name_mapping()) is not None:  # Imported files have no field ids.
+    # Imported files have no field ids.
+    if (mapping := metadata.name_mapping()) is not None:
         members = {int(field_id(field) or 0): children(field.type) for _, field in walk(list(fields))}
         members[TABLE_ROOT_ID] = list(fields)
         added = {}

@@ -25,8 +25,11 @@ from jobrunner.data.storage.filesystem import map_urls
 
 ListedFiles = Mapping[ManifestFile, set[manifest.DataFile]]  # Files, by the manifest that lists them.
 
-_MERGED_COUNT_MIN = 100  # Small manifests are merged once there are this many, as in Iceberg's Java library.
-_MERGED_BYTES = 1 << 20  # The target size. It is below Java's, as pyiceberg is slow and slow commits risk conflicts.
+# Small manifests are merged once there are this many, as in Iceberg's Java library.
+_MERGED_COUNT_MIN = 100
+
+# The target size. It is below Java's, as pyiceberg is slow and slow commits risk conflicts.
+_MERGED_BYTES = 1 << 20
 
 
 def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
@@ -136,5 +139,6 @@ class IcebergSnapshotWriter:
             collector.add_file(file, schema, specs[file.spec_id])
         for file in self._removed:
             collector.remove_file(file, schema, specs[file.spec_id])
-        changes = Summary(Operation.OVERWRITE, **collector.build())  # pyiceberg computes no totals for "replace".
+        # pyiceberg computes no totals for "replace".
+        changes = Summary(Operation.OVERWRITE, **collector.build())
         return update_snapshot_summaries(changes, self._parent.summary if self._parent else None).additional_properties

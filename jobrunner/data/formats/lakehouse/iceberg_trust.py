@@ -20,7 +20,9 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.ownership import other_writers
 
-_LOCATION_PROPERTIES = ("name", "type", "uri", "warehouse")  # They only locate a catalog, and cannot load code.
+# They only locate a catalog, and cannot load code.
+_LOCATION_PROPERTIES = ("name", "type", "uri", "warehouse")
+
 _LOCATION_PROVIDER = "write.py-location-provider.impl"
 _TRUSTED_CATALOGS_MAX = 64
 
@@ -51,7 +53,8 @@ def trusted_catalog(address: TableAddress, record_url: str) -> dict[str, str]:
     name = properties.setdefault("name", "default")
     uri = properties.get("uri", "")
     configured = trusted_config().get_catalog_config(name)
-    file = address.catalog_file  # The path of a local SQLite catalog, if it is one.
+    # The path of a local SQLite catalog, if it is one.
+    file = address.catalog_file
     if file and uri == f"sqlite:///{file}" and _is_catalog(file):
         return properties | {"type": "sql"}
     if configured is not None and uri in ("", configured.get("uri")):

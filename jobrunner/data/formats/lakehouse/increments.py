@@ -61,7 +61,8 @@ def scan_appended(
         if not all(url in known_files for url in entry.added):
             known_files = files_at(entry.version) | known_files
 
-    appended = dict[str, int]()  # The files to read, each with the version that added it.
+    # The files to read, each with the version that added it.
+    appended = dict[str, int]()
     for number, entry in enumerate(history):
         appended |= dict.fromkeys(entry.added, entry.version)
         if not (entry.removes_rows and appended):

@@ -15,7 +15,8 @@ from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
 if TYPE_CHECKING:
     from jobrunner.data.formats.values.known_columns import KnownColumns
 
-_MERGED_FILE_BYTES = 64 << 20  # A later merge rewrites each file that holds one of its keys, so files must stay small.
+# A later merge rewrites each file that holds one of its keys, so files must stay small.
+_MERGED_FILE_BYTES = 64 << 20
 
 
 class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
@@ -42,7 +43,8 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return self.target.rows
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        from jobrunner.data.formats.lakehouse.writer import TableRowWriter  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.writer import TableRowWriter
 
         return TableRowWriter(stream, schema, self.target)
 
@@ -68,7 +70,8 @@ class _PlannedTableSink(DataSink):
         return self._table.rows_only_reason()
 
     def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        from jobrunner.data.formats.lakehouse.writer import partition_values  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.writer import partition_values
 
         return partition_values(batch, self.format.target)
 

@@ -21,14 +21,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _TINY_FILE_BYTES = 4 << 20
-_EXCESS_FILES_MAX = 100  # Suggest a compaction if it would eliminate more tiny files than this.
+
+# Suggest a compaction if it would eliminate more tiny files than this.
+_EXCESS_FILES_MAX = 100
 
 
 class ParquetTableSource(TableSource):
     has_history = True
 
     def scan(self, urls: Sequence[str], context: ReadContext) -> TableScan:
-        from jobrunner.data.formats.lakehouse.selection import LakehouseScan, ScannedTable  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.selection import LakehouseScan, ScannedTable
 
         try:
             tables = [ScannedTable(address, *self.data_files(address, context)) for address in self.addresses(urls)]
@@ -37,7 +40,8 @@ class ParquetTableSource(TableSource):
         return LakehouseScan(tables, is_latest=self.pinned_version is None)
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
-        from jobrunner.data.formats.lakehouse.scan import plan_splits  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.scan import plan_splits
 
         addresses = self.addresses(urls)
         for address in addresses:
@@ -46,7 +50,8 @@ class ParquetTableSource(TableSource):
             yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[pa.RecordBatch]:
-        from jobrunner.data.formats.lakehouse.scan import read_split  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.scan import read_split
 
         return read_split(split.data, planning_of(context).hints)
 
@@ -86,7 +91,8 @@ class ParquetTableSink(TableSink):
         return table_schemas.is_portable(data_type)
 
     def open_file(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        from jobrunner.data.formats.lakehouse.writer import DataFileWriter  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.writer import DataFileWriter
 
         return DataFileWriter(stream, schema)
 

@@ -42,10 +42,16 @@ from jobrunner.support.system.imports import pc
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-_NAMES_KEY = b"names"  # In a field's metadata: the names that the field may have in data files.
-_DEFAULT_KEY = b"default"  # In a field's metadata: its encoded value for the files that lack the field.
+# In a field's metadata: the names that the field may have in data files.
+_NAMES_KEY = b"names"
+
+# In a field's metadata: its encoded value for the files that lack the field.
+_DEFAULT_KEY = b"default"
+
 _BATCH_ROWS = 1 << 17
-_OPENING_COST_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
+
+# The cost of opening a file, which limits the number of small files in a split.
+_OPENING_COST_BYTES = 1 << 16
 
 
 class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -281,7 +287,8 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
         rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
-        encoded = [names[name] for name in hints.encoded if name in names]  # These may stay dictionary-encoded.
+        # These may stay dictionary-encoded.
+        encoded = [names[name] for name in hints.encoded if name in names]
         reader = RowGroupReader(stream, source, list(names.values()), encoded)
 
         for row, batch in _batches(reader, source, rows_by_group):

@@ -32,7 +32,8 @@ from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
-_FOOTERS_MAX = 256  # The maximum number of footers to read, either to skip row groups or to measure a small table.
+# The maximum number of footers to read, either to skip row groups or to measure a small table.
+_FOOTERS_MAX = 256
 
 
 class ScannedTable:
@@ -52,7 +53,8 @@ class ScannedTable:
         is_kept = filter.may_match(self._file_ranges, blocks=len(self.scan.files))
         files = list(compress(self.scan.files, is_kept))
         names = set(filter.columns)
-        candidates = [file for file in files if not names <= file.constants.keys()]  # Partition values are constants.
+        # Partition values are constants.
+        candidates = [file for file in files if not names <= file.constants.keys()]
         candidates.sort(key=lambda file: file.bytes, reverse=True)
         pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filter)
         files = [pruned_files.get(file.url, file) for file in files]
@@ -165,7 +167,8 @@ def _splits(
         scan = snapshots.make_scan(fields, files)
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
-        cuts_groups = tasks > 0  # Whether several tasks may share a row group.
+        # Whether several tasks may share a row group.
+        cuts_groups = tasks > 0
         if not tasks and files and scan_tasks is not None:
             work = table.estimate_work(files, columns)
             tasks = scan_tasks(sum(file.bytes for file in files), work)

@@ -29,13 +29,19 @@ if TYPE_CHECKING:
 
 REWRITE_FIX = 'first read the whole table and write it back with mode="overwrite"'
 
-ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
+# In the directory of a table that a job has committed to.
+ADDRESS_FILE = "_jobrunner/table/address.json"
 
 
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
-VERSION_PREFIX = "jobrunner."  # Added to the names in `TableChange.versions`, to avoid clashes with other writers.
-Interval = tuple[bytes, bytes]  # An inclusive range of a merge key's values, encoded as bytes that keep their order.
+
+# Added to the names in `TableChange.versions`, to avoid clashes with other writers.
+VERSION_PREFIX = "jobrunner."
+
+# An inclusive range of a merge key's values, encoded as bytes that keep their order.
+Interval = tuple[bytes, bytes]
+
 # The disjoint, ascending intervals of each key column. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]
 OVERWRITE_MODES = ("overwrite", "overwrite_partitions")
@@ -282,7 +288,8 @@ class TableSnapshot(ABC):
 
     def contents(self, columns: Sequence[str]) -> TableContents:
         """Return these columns, or all if there are none, for `open_output` and `verify`. The default needs `scan`."""
-        from jobrunner.data.formats.lakehouse.scan import read_scan  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.scan import read_scan
 
         scan = self.scan().select(columns)
         return TableContents(scan.schema, scan.files, partial(read_scan, scan))
@@ -427,5 +434,6 @@ def object_store_options(url: str) -> dict[str, str]:
 
 def describe_error(error: BaseException) -> str:
     """Return a library's error on one line, without secrets."""
-    text = " ".join(str(error).split()).replace(" \x1b[31m↳\x1b[0m", ":")  # deltalake joins causes with arrows.
+    # deltalake joins causes with arrows.
+    text = " ".join(str(error).split()).replace(" \x1b[31m↳\x1b[0m", ":")
     return shown_url(f"{type(error).__name__}: {text}")[:1_000]

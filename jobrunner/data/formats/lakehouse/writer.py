@@ -163,7 +163,8 @@ class TableRowWriter(RowWriter):
     def __init__(self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget) -> None:
         self._stored_schema = None
         if target.layout is None or target.schema_mode:
-            names = set(schema.names)  # Delta's files lack the partition columns.
+            # Delta's files lack the partition columns.
+            names = set(schema.names)
             evolved = evolved_schema(target, schema)
             schema = self._stored_schema = pa.schema([field for field in evolved if field.name in names])
             fits_table = target.layout is not None and not schema_mismatch(list(schema), list(target.layout.schema))
@@ -295,7 +296,8 @@ def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayo
     if target.rows is not None:
         # The schema of the rows was known in advance.
         return _evolved_layout(target, target.rows)
-    row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]  # Row schemas are JSON objects.
+    # Row schemas are JSON objects.
+    row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]
     types = max(row_types, key=len, default=None)
     if not types and target.layout is not None:
         return target.layout

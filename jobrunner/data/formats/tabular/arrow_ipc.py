@@ -30,10 +30,16 @@ from jobrunner.support.spec.plan_values import InputFile
 
 _FILE_MAGIC = b"ARROW1"
 _FILE_HEADER = _FILE_MAGIC + bytes(2)
-_TRAILER = struct.Struct("<I6x")  # A file ends with the size of its footer, and the magic.
+
+# A file ends with the size of its footer, and the magic.
+_TRAILER = struct.Struct("<I6x")
+
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
 _END_OF_STREAM = _STREAM_MAGIC + bytes(4)
-_BATCHES_SLOT = 10  # The offset of `recordBatches` in the vtable of the footer. See File.fbs in the specification.
+
+# The offset of `recordBatches` in the vtable of the footer. See File.fbs in the specification.
+_BATCHES_SLOT = 10
+
 _BLOCK = struct.Struct("<qi4xq")  # A batch's offset, and the sizes of its metadata and body.
 
 
@@ -173,7 +179,8 @@ class ArrowReader(ColumnarReader):
 
         columns = self._source.columns_to_read(self.file, names, undecoded, self._wanted)
         read_names = columns
-        if columns == []:  # Only the number of rows is needed.
+        if columns == []:
+            # Only the number of rows is needed.
             read_names = names[:1]
         source = self._open(is_file, [index for index, name in enumerate(names) if name in (read_names or ())])
 

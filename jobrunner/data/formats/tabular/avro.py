@@ -51,9 +51,12 @@ _CODECS = ("null", "deflate", "snappy", *_STREAM_CODECS)
 _DATA_ERRORS = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LOCAL_EPOCH = datetime(1970, 1, 1)
-_CUSTOM_LOGICAL_TYPE = "jobrunner"  # Our own logical type, and the schema key that stores its conversion function.
 
-Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and logical type. None keeps the value.
+# Our own logical type, and the schema key that stores its conversion function.
+_CUSTOM_LOGICAL_TYPE = "jobrunner"
+
+# By type and logical type. None keeps the value.
+Converters = dict[tuple[str, str], Callable[[Any], Any] | None]
 
 
 class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
@@ -80,7 +83,8 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         require_magic(head, MAGIC, what="an Avro file")
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
-        from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.tabular import avro_types
 
         try:
             return super().table_schema(files, context)
@@ -169,7 +173,8 @@ class AvroReader(ColumnarReader):
         return self._declared_batches()
 
     def _declared_batches(self) -> Iterator[pa.RecordBatch]:
-        from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.tabular import avro_types
 
         schema, _ = self._stored_columns()
         self._stream.seek(0)
@@ -182,7 +187,8 @@ class AvroReader(ColumnarReader):
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         """Return the schema and the undecodable columns. The schema has only the columns that are to be read."""
-        from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
+        # It imports pyarrow.
+        from jobrunner.data.formats.tabular import avro_types
 
         names = self._options.columns or None
         if self._wanted is not None:
@@ -276,7 +282,8 @@ class _AvroBlockDecoder:
         converters = _converters(metadata, options)
         schema: Any = _rewrite_schema(self._schema, converters)
         for number, field in enumerate(fields):
-            if self._columns is not None and field["name"] not in self._columns:  # Skip converting unused fields.
+            # Skip converting unused fields.
+            if self._columns is not None and field["name"] not in self._columns:
                 schema["fields"][number]["type"] = _rewrite_schema(field["type"], None, named=converters)
         # A block is encoded like an array. Decoding it as one is much faster than decoding each record.
         records = {"name": "records", "type": {"type": "array", "items": schema}}
@@ -327,7 +334,8 @@ def _has_variant(schema: Any, variant_names: set[str]) -> bool:
     if isinstance(schema, str):
         return schema.rpartition(".")[2] in variant_names
     if isinstance(schema, list):
-        results = [_has_variant(branch, variant_names) for branch in schema]  # Any branch may define a name.
+        # Any branch may define a name.
+        results = [_has_variant(branch, variant_names) for branch in schema]
         return any(results)
     if not isinstance(schema, dict):  # fastavro rejects it.
         return False

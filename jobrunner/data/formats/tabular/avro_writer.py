@@ -27,7 +27,9 @@ _PRIMITIVES = {
 }  # fmt: skip
 
 AvroType = str | list[object] | dict[str, object]  # A name, a union or a complex type, as in JSON.
-ValueConverter = Callable[[Any], Any] | None  # Converts a non-null value for fastavro. None means no conversion.
+
+# Converts a non-null value for fastavro. None means no conversion.
+ValueConverter = Callable[[Any], Any] | None
 
 
 class AvroRowWriter(RowWriter):

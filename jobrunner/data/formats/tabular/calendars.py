@@ -8,11 +8,16 @@ offsets that time zones had before 1900. Based on Spark's RebaseDateTime.
 from typing import Any
 
 DAY_US = 86_400_000_000
-ZONE_RULES_START_US = -25_566 * DAY_US  # 1900-01-02 in UTC, by when the year 1900 has begun in every time zone.
+
+# 1900-01-02 in UTC, by when the year 1900 has begun in every time zone.
+ZONE_RULES_START_US = -25_566 * DAY_US
+
 UTC_NAMES = frozenset({"UTC", "GMT", "UCT", "Etc/UTC", "Etc/GMT", "Etc/UCT", "Universal", "Zulu", "Z"})
 
 _GREGORIAN_START = -141_427  # 1582-10-15, in days since 1970.
-_JULIAN_MARCH_0 = -719_470  # 0000-03-01 in the Julian calendar. Years that start in March end with the leap day.
+
+# 0000-03-01 in the Julian calendar. Years that start in March end with the leap day.
+_JULIAN_MARCH_0 = -719_470
 
 
 def from_julian(ticks: Any, *, per_day: int = 1) -> Any:
@@ -21,6 +26,7 @@ def from_julian(ticks: Any, *, per_day: int = 1) -> Any:
     `ticks` is an int or an int64 array, with `per_day` ticks in a day. A Julian-only leap day becomes 1 March.
     """
     days = ticks // per_day
-    year = (4 * (days - _JULIAN_MARCH_0) + 3) // 1_461  # Four Julian years have 1,461 days.
+    # Four Julian years have 1,461 days.
+    year = (4 * (days - _JULIAN_MARCH_0) + 3) // 1_461
     # The calendars agree in the third century, and drift apart by a day in each century year not divisible by 400.
     return ticks + (days < _GREGORIAN_START) * (2 - year // 100 + year // 400) * per_day

@@ -44,7 +44,10 @@ from jobrunner.support.spec.plan_values import InputFile
 BATCH_ROWS = 1 << 17
 VARIANT = "VARIANT"
 TIME_ADVICE = "pass nanoseconds='drop' to truncate such times, or omit the column with columns="
-_LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
+
+# Sized so that the dicts are still in the CPU cache when they are mapped.
+_LIST_ROWS = 1 << 10
+
 _TAIL_BYTES = 8
 _MEASURED_MEMORY_MAX = 64 << 20
 

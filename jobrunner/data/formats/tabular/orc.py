@@ -32,7 +32,10 @@ from jobrunner.support.spec.plan_values import InputFile
 
 _TIMESTAMPS = (OrcTypeKind.TIMESTAMP, OrcTypeKind.TIMESTAMP_INSTANT)
 _INTEGER_BITS: dict[int, int] = {OrcTypeKind.SHORT: 16, OrcTypeKind.INT: 32}
-_ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000  # pyarrow's nanoseconds span the years 1677 to 2262.
+
+# pyarrow's nanoseconds span the years 1677 to 2262.
+_ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000
+
 _UNCERTAIN_HELP = "Orc(uncertain_times='read') reads what is stored, Orc(columns=...) omits columns"
 
 
@@ -127,7 +130,8 @@ class OrcReader(ColumnarReader):
                 self._offset = stripe.offset
                 decoder = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
                 if remote := remote_file_of(self._stream):
-                    remote.expect([footer.spans(stripe, columns.values())])  # Prefetch the bytes of these columns.
+                    # Prefetch the bytes of these columns.
+                    remote.expect([footer.spans(stripe, columns.values())])
                 yield from self._read_stripe(source, number, columns, decoder, rows)
 
     def _read_stripe(

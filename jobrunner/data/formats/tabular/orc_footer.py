@@ -197,7 +197,8 @@ class _ProtobufMessage:
                 # A length, followed by that many bytes.
                 size, offset = _varint(data, offset)
             else:
-                size = _FIXED_BYTES.get(wire_type, len(data))  # An unknown wire type fails below.
+                # An unknown wire type fails below.
+                size = _FIXED_BYTES.get(wire_type, len(data))
             if offset + size > len(data):
                 raise ValueError("the footer is missing or corrupt")
             self.fields[number].append(data[offset : offset + size])

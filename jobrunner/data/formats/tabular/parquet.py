@@ -47,7 +47,9 @@ Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
 
 _FILE_BYTES_MIN = 1 << 16
 _SAMPLE_ROWS = 4_096
-_DISTINCT_FRACTION_MAX = 7 / 8  # A column gets no dictionary if a larger fraction of its sample is distinct.
+
+# A column gets no dictionary if a larger fraction of its sample is distinct.
+_DISTINCT_FRACTION_MAX = 7 / 8
 
 
 class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
@@ -308,7 +310,8 @@ class ParquetReader(ColumnarReader):
         declared = getattr(self._options, "types", {})
         hints = planning_of(self._range.context).hints
         if key_ranges := [keys for keys in hints.key_ranges if keys.column not in declared]:
-            from jobrunner.data.formats.tabular.parquet_footers import groups_within  # It imports pyarrow.
+            # It imports pyarrow.
+            from jobrunner.data.formats.tabular.parquet_footers import groups_within
 
             return groups_within(source, numbers, key_ranges)
         return numbers
@@ -373,7 +376,8 @@ class ParquetReader(ColumnarReader):
         for name in names:
             nanos = pq.ParquetFile(file, pre_buffer=False).read_row_group(number, [name], use_threads=False)
             micros = source.read_row_group(number, [name], use_threads=False)
-            if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():  # Overflow affects both sides alike.
+            # Overflow affects both sides alike.
+            if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():
                 raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {TIME_ADVICE}")
 
 

@@ -58,7 +58,8 @@ class ParquetCalendar:
 
         if array.offset:
             array = pa.concat_arrays([array])
-        if data_type.num_fields:  # A list, or a map, which is a list of entries.
+        if data_type.num_fields:
+            # A list, or a map, which is a list of entries.
             values = self._restore(array.values, (*path, data_type.field(0).name))
             buffers = array.buffers()[: data_type.num_buffers]
             return pa.Array.from_buffers(data_type, len(array), buffers, children=[values])
@@ -81,7 +82,8 @@ def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:
     """Return the `_stored_type`s whose values are in the legacy calendar."""
     version = metadata.get(b"org.apache.spark.version", b"")
     is_spark_2 = version.startswith(b"2.")
-    if not version and b"org.apache.spark.sql.parquet.row.metadata" in metadata:  # Spark < 2.4.1 has no version.
+    # Spark < 2.4.1 has no version.
+    if not version and b"org.apache.spark.sql.parquet.row.metadata" in metadata:
         is_spark_2 = bool(re.match(r"parquet-mr version 1\.(\d|10)\.", created_by))
     types = set()
     if metadata.get(b"writer.date.proleptic") == b"false":

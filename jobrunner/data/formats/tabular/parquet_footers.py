@@ -37,7 +37,9 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
-_CACHED_BYTES_MAX = 16 << 20  # The limit on the total size of cached footers. The rest are reread when needed.
+# The limit on the total size of cached footers. The rest are reread when needed.
+_CACHED_BYTES_MAX = 16 << 20
+
 _UNIT_DIGITS = {"milliseconds": 3, "microseconds": 6, "nanoseconds": 9}
 # The writers whose statistics are reliable. Older versions, and perhaps other programs, compared bytes and unsigned
 # integers as signed, or mishandled NaN. See PARQUET-686, PARQUET-1222 and PARQUET-1655.

@@ -13,18 +13,32 @@ from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, r
 TRAILER_BYTES = 8  # The footer's length and the magic number.
 TAIL_BYTES_MIN = 1 << 16
 _TAIL_BYTES_MAX = 1 << 20
-_LOADED_BYTES_MAX = WINDOW_BYTES  # The largest stored size at which a row group is loaded whole.
+
+# The largest stored size at which a row group is loaded whole.
+_LOADED_BYTES_MAX = WINDOW_BYTES
+
 _BATCH_BYTES_MAX = 32 << 20
 _VALUE_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 8}
 _DECIMAL_BYTES = 16
 _OFFSET_BYTES = 4
 _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
 _LONG_VALUE_BYTES = 1_024  # The assumed length of values whose statistics are missing or truncated.
-_PROBED_ROWS = 16  # How many rows are decoded to measure the size of a row.
-_SMALL_GROUP_ROWS = 1 << 11  # Smaller groups are not worth reopening the file to read them as dictionaries.
-_ENCODED_BATCH_ROWS = 1 << 17  # Batches are large, because each gets a copy of the dictionary.
-_DICTIONARY_BYTES_MAX = 5 << 18  # 1.25 MiB. Most writers stop adding to a dictionary soon after 1 MiB.
-_INDEX_BITS_MAX = 12  # Data pages with at most this many bits per value are assumed to hold dictionary indices.
+
+# How many rows are decoded to measure the size of a row.
+_PROBED_ROWS = 16
+
+# Smaller groups are not worth reopening the file to read them as dictionaries.
+_SMALL_GROUP_ROWS = 1 << 11
+
+# Batches are large, because each gets a copy of the dictionary.
+_ENCODED_BATCH_ROWS = 1 << 17
+
+# 1.25 MiB. Most writers stop adding to a dictionary soon after 1 MiB.
+_DICTIONARY_BYTES_MAX = 5 << 18
+
+# Data pages with at most this many bits per value are assumed to hold dictionary indices.
+_INDEX_BITS_MAX = 12
+
 _PROBE_BUFFER_BYTES = 1 << 20
 
 
@@ -130,7 +144,8 @@ class RowGroupReader:
     def _decode_slices(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
         """Yield slices of at most `rows` rows, whose dictionary columns `fields` fit in memory once decoded."""
         decoded = {}
-        long_columns = []  # The length of every value, for each column with long values.
+        # The length of every value, for each column with long values.
+        long_columns = []
         for field in fields:
             column = batch.column(field.name)
             lengths = pc.binary_length(column.dictionary)
@@ -161,7 +176,8 @@ class RowGroupReader:
 
 
 def _start_of(chunk: pq.ColumnChunkMetaData) -> int:
-    dictionary_offset = chunk.dictionary_page_offset or chunk.data_page_offset  # Some writers record 0 for none.
+    # Some writers record 0 for none.
+    dictionary_offset = chunk.dictionary_page_offset or chunk.data_page_offset
     return int(min(chunk.data_page_offset, dictionary_offset))
 
 

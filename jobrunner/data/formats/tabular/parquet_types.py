@@ -16,7 +16,8 @@ from jobrunner.data.formats.lazy_imports import pa, pq
 from jobrunner.data.formats.tabular.columnar import VARIANT, has_variant
 
 if TYPE_CHECKING:
-    SparkType = str | dict[str, Any]  # As in Spark's JSON: a name, or a struct, array, map or user-defined type.
+    # As in Spark's JSON: a name, or a struct, array, map or user-defined type.
+    SparkType = str | dict[str, Any]
 
 _SPARK_SCHEMA = b"org.apache.spark.sql.parquet.row.metadata"
 _DAY_TIME_INTERVAL = re.compile(r"interval (day|hour|minute|second)")

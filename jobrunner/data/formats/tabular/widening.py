@@ -16,7 +16,8 @@ def unified_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
     Raises SpecError for a column whose types or metadata conflict. The result has the metadata that all files share.
     """
     types: dict[str, pa.DataType] = {}
-    origins: dict[str, str] = {}  # For errors: the URL of the file that last widened each column.
+    # For errors: the URL of the file that last widened each column.
+    origins: dict[str, str] = {}
     metadata_sources: dict[str, list[tuple[str, ColumnMetadata]]] = {}
     previous = pa.schema([])
     for url, schema in schemas:

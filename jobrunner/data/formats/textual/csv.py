@@ -45,11 +45,16 @@ from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.plan_values import InputFile
 from jobrunner.support.system.fallback_time import fallback_time
 
-_CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
+# Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
+_CRLF = "\r\n"
 
 _ROWS_PER_WRITE = 1 << 14
-_CASTABLE_SCALE_MAX = 6  # A decimal with more places may be written with an exponent.
-_READ_BACK_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Other types stay text.
+
+# A decimal with more places may be written with an exponent.
+_CASTABLE_SCALE_MAX = 6
+
+# Other types stay text.
+_READ_BACK_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}
 
 
 class Csv(CsvOptions, frozen=True):

@@ -397,7 +397,8 @@ class _CsvReaderBase(LineReader):
         except csv.Error:
             if self._lines_are_rows():
                 return ends
-            row_ends.append(len(data))  # The last row is incomplete.
+            # The last row is incomplete.
+            row_ends.append(len(data))
         return row_ends
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:

@@ -7,9 +7,14 @@ from jobrunner.data.storage.filesystem import map_urls, open_input, read_exactly
 from jobrunner.support.spec.plan_values import InputFile
 
 SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
-SAMPLE_BYTES = 16 << 20  # Decompressed bytes, divided equally among the sampled files (at least one block each).
+
+# Decompressed bytes, divided equally among the sampled files (at least one block each).
+SAMPLE_BYTES = 16 << 20
+
 SAMPLED_FILES = 32  # The first file that contains each column is sampled too.
-WINDOWS = 8  # The number of ranges sampled from a file that is larger than its part of SAMPLE_BYTES.
+
+# The number of ranges sampled from a file that is larger than its part of SAMPLE_BYTES.
+WINDOWS = 8
 
 
 def has_odd_quotes(lines: bytes, quote: str) -> bool:

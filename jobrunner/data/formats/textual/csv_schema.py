@@ -144,7 +144,8 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
 def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Sequence[str]:
     """Return the column names of a file. Raises SpecError if its header would be read as a row."""
     untyped_options = replace(options, types={})
-    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped_options)  # It opens the file itself.
+    # It opens the file itself.
+    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped_options)
     if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
         raise SpecError(
             f"names={list(options.names)} is for files without a header, but {shown_url(file.url)} "

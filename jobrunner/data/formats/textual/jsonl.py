@@ -82,7 +82,9 @@ T = TypeVar("T")
 _NUMBER_CLASSES = {"float64": float, "int64": int}
 _encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
-_FLOAT_INTEGER_MAX = 1 << 53  # A float represents every integer up to this one exactly.
+
+# A float represents every integer up to this one exactly.
+_FLOAT_INTEGER_MAX = 1 << 53
 
 
 class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
@@ -478,7 +480,8 @@ def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
     """
     codes = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(codes[:-1] == ord("\n"))
-    last_bytes = ends - 1 - (codes[ends - 1] == ord("\r"))  # The last byte of each line, before \n or \r\n.
+    # The last byte of each line, before \n or \r\n.
+    last_bytes = ends - 1 - (codes[ends - 1] == ord("\r"))
     if data.startswith(b"{") and (codes[last_bytes] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
         values = decoder.decode_lines(data)
         if len(values) == len(ends) + 1:

@@ -55,12 +55,15 @@ from jobrunner.support.spec.file_counts import UNDECODABLE
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 
 BLOCK_BYTES = 1 << 20
-LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
+
+# Sized so that the parsed records are still in the CPU cache when they are mapped.
+LIST_BYTES = 1 << 16
 
 # `BadRecords` truncates skipped records to this length. Readers pass it longer text, so it can detect the truncation.
 SKIPPED_CHARS_MAX = 65_536
 
-_BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
+# Where a line starts, relative to the reader's part of a compressed file.
+_BEFORE, _INSIDE, _AFTER = range(3)
 
 T = TypeVar("T")
 
@@ -124,7 +127,8 @@ class LineSource(FileSource):
 
 def _head_of_only_member(url: str) -> bytes:
     """Return the first bytes of the file in a ZIP archive. Raises ValueError unless there is exactly one."""
-    from jobrunner.data.storage.zip_files import ZipMemberReader  # Few jobs need zipfile.
+    # Few jobs need zipfile.
+    from jobrunner.data.storage.zip_files import ZipMemberReader
 
     try:
         with open_input(url) as file:
@@ -273,7 +277,8 @@ class LineReader(RecordReader):
 
         if isinstance(self._range.file.cut, TextRanges):
             # Tasks share the file, but each must scan it from the start.
-            start = 0  # `_bounds` selects the lines.
+            # `_bounds` selects the lines.
+            start = 0
             end = size
 
         # Without an explicit encoding, only UTF-8 files are split.
@@ -302,7 +307,8 @@ class LineReader(RecordReader):
             return
 
         self._offset = position
-        pending: list[bytes] = []  # The start of a line whose end has not been read yet.
+        # The start of a line whose end has not been read yet.
+        pending: list[bytes] = []
         pending_bytes = 0
         while True:
             block += self._read_block(file, size - position - len(block), buffered=len(block))
@@ -321,7 +327,8 @@ class LineReader(RecordReader):
                 block = b""
                 continue
 
-            data = b"".join([*pending, memoryview(block)[:lines_end]])  # The memoryview avoids a copy.
+            # The memoryview avoids a copy.
+            data = b"".join([*pending, memoryview(block)[:lines_end]])
             pending = [block[lines_end:]]
             pending_bytes = len(block) - lines_end
             if data:
@@ -454,7 +461,8 @@ def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
     if not isinstance(file.cut, TextRanges):
         return 0, UNBOUNDED_SIZE
     start = byte_range.start * file.cut.text_bytes // file.bytes
-    if byte_range.end >= file.bytes:  # `text_bytes` is only an estimate.
+    # `text_bytes` is only an estimate.
+    if byte_range.end >= file.bytes:
         return start, UNBOUNDED_SIZE
     return start, byte_range.end * file.cut.text_bytes // file.bytes
 

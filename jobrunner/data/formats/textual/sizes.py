@@ -11,10 +11,14 @@ from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import is_local
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
-TEXT_BYTES_MAX = 16 << 20  # The submitter does not measure larger inputs.
+# The submitter does not measure larger inputs.
+TEXT_BYTES_MAX = 16 << 20
+
 _REMOTE_FILES_MAX = 16
 _BLOCK_BYTES = 1 << 20
-_UTF8_GROWTH_MAX = 3  # The maximum number of UTF-8 bytes that one non-ASCII input byte can become.
+
+# The maximum number of UTF-8 bytes that one non-ASCII input byte can become.
+_UTF8_GROWTH_MAX = 3
 
 
 def text_table_size(

@@ -55,7 +55,9 @@ class _WholeLine(str):
     __slots__ = ()
 
 
-WHOLE_LINE = _WholeLine()  # If this is the value of all pairs, each key is written as a line, without escapes.
+# If this is the value of all pairs, each key is written as a line, without escapes.
+WHOLE_LINE = _WholeLine()
+
 _WHOLE_LINE_TYPES = ["str"]  # The recorded types of a part that was written with WHOLE_LINE.
 
 
@@ -233,7 +235,8 @@ class TextWriter(TypeRecordingWriter):
         size = lines.view(pa.binary()).total_values_length
         data = lines.buffers()[2].to_pybytes()[:size]
         has_extra_separators = data.count(b"\t") != len(keys) or data.count(b"\n") != len(keys)
-        if has_extra_separators or b"\r" in data or b"\\" in data:  # A key needs escaping.
+        if has_extra_separators or b"\r" in data or b"\\" in data:
+            # A key needs escaping.
             return False
         self._file.write(data)
         self._pair_types.add_types("str", "int", has_blank=data.startswith(b"\t") or b"\n\t" in data)
@@ -439,7 +442,8 @@ def json_default(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, bytes):
         return "".join([_BYTE_TEXTS[byte] for byte in value])
-    if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
+    if hasattr(value, "tolist") or hasattr(value, "item"):
+        # An array or scalar from numpy or a similar library.
         return inference.plain_value(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
@@ -468,7 +472,9 @@ def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
 
 
 _encode_json = json_encoder(allow_nan=True)
-_FORMATTERS: dict[type, Callable[[Any], str]] = {  # What `format_text` would select for these exact types.
+
+# What `format_text` would select for these exact types.
+_FORMATTERS: dict[type, Callable[[Any], str]] = {
     int: repr,
     float: repr,
     tuple: _format_json,

@@ -7,9 +7,14 @@ import pyarrow as pa
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.values.row_buffer import size_of
 
-_FILES_MAX = 100_000  # File names have five digits, so further files would be out of order.
-_PIECES_MIN = 4  # Batches are split into pieces of at most 1/4 of the size limit, so that files get nearly full.
-_FOOTER_FACTOR = 4  # An upper bound on a row group's metadata size, as a multiple of the serialized schema's size.
+# File names have five digits, so further files would be out of order.
+_FILES_MAX = 100_000
+
+# Batches are split into pieces of at most 1/4 of the size limit, so that files get nearly full.
+_PIECES_MIN = 4
+
+# An upper bound on a row group's metadata size, as a multiple of the serialized schema's size.
+_FOOTER_FACTOR = 4
 
 
 class PartFileSplitter:

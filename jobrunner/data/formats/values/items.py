@@ -35,7 +35,8 @@ def check_items(items: object) -> Sequence[object]:
         fix = "for files, use input="
     elif isinstance(items, Mapping):
         fix = "pass its keys(), values() or items()"
-    elif hasattr(type(items), "columns") and not isinstance(items, tuple):  # Tables iterate over their columns.
+    elif hasattr(type(items), "columns") and not isinstance(items, tuple):
+        # Tables iterate over their columns.
         fix = "pass its rows, as from to_pylist(), to_dicts() or to_dict('records'), or use from_arrow()"
     elif isinstance(items, list | tuple | range):
         return items
@@ -89,7 +90,8 @@ class Items(InputFormat):
             _ItemPickler(file, self._shared).dump((first, items))
         except Exception as error:
             # Pickling runs user-defined __reduce__ and __getstate__ methods.
-            if len(items) > 1:  # Name the item that fails.
+            # Name the item that fails.
+            if len(items) > 1:
                 for number, item in enumerate(items, first):
                     self._pickle(number, [item])
             reason = " ".join(f"{type(error).__name__}: {error}".split())
@@ -157,7 +159,8 @@ class _ItemReader(RecordReader):
             self._first_index += len(batch)
 
     def position(self, record: int) -> RecordPosition:
-        return RecordPosition(f"items[{self._first_index + record}]", -1)  # An item has no byte offset.
+        # An item has no byte offset.
+        return RecordPosition(f"items[{self._first_index + record}]", -1)
 
     def positions(self, count: int) -> RecordReader:
         return copy(self)

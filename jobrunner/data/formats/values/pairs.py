@@ -25,7 +25,9 @@ from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types
 
-_BATCH_PAIRS = 1 << 16  # The number of pairs converted at once, and the limit for a row group or record batch.
+# The number of pairs converted at once, and the limit for a row group or record batch.
+_BATCH_PAIRS = 1 << 16
+
 _BUFFER_BYTES_MAX = 1 << 25  # The memory limit for unconverted pairs, and separately for converted pairs.
 _FIELDS = ("key", "value")
 

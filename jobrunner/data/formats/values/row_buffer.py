@@ -52,13 +52,20 @@ _CHUNK_ROWS_MIN = 16
 _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
 _ARRAY_OVERHEAD_BYTES = 1 << 9  # Memory overhead of each column of a buffered array.
-_ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in total.
+
+# Small batches are joined once they have this many columns in total.
+_ARRAYS_MAX = 1 << 12
+
 _SERIALIZED_BYTES = 1 << 20  # The target size of each batch that `regrouped` serializes.
-_HASH_MULTIPLIER = 2_654_435_761  # Knuth's multiplier. It spreads the correlated CRCs of similar names.
+
+# Knuth's multiplier. It spreads the correlated CRCs of similar names.
+_HASH_MULTIPLIER = 2_654_435_761
 
 T = TypeVar("T")
 U = TypeVar("U")
-SerializedRows = tuple[str, bytes]  # The fields' original types (only for a text format), and an IPC stream.
+
+# The fields' original types (only for a text format), and an IPC stream.
+SerializedRows = tuple[str, bytes]
 
 
 @contextmanager
@@ -512,5 +519,6 @@ def _group_rows(keys: list[pa.Array]) -> tuple[Integers, Integers]:
         if count > len(codes):
             distinct, codes = np.unique(codes, return_inverse=True)
             count = len(distinct)
-    order = np.argsort(codes.astype(np.min_scalar_type(count - 1)), kind="stable")  # Small types get a radix sort.
+    # Small types get a radix sort.
+    order = np.argsort(codes.astype(np.min_scalar_type(count - 1)), kind="stable")
     return order, np.flatnonzero(np.diff(codes[order], prepend=-1))

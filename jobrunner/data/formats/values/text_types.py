@@ -38,7 +38,10 @@ _INFERRED_TYPES = (  # The first that fits wins.
     pa.timestamp("us", "UTC"),
     pa.time64("us"),
 )
-_PROBE_ROWS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few strings.
+
+# Arrow is slow to reject a long column, so a type is first tried on a few strings.
+_PROBE_ROWS = 64
+
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # The maximum precision of a decimal, by its width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # The form that pyarrow prints.
@@ -209,7 +212,8 @@ def _parse_timestamps(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
 
 def _parse_integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     characters = _characters(texts)
-    if (characters > ord("9")).any() and _any_match(texts, "[xX]"):  # Arrow would read 0xFFFFFFFFFFFFFFFF as -1.
+    # Arrow would read 0xFFFFFFFFFFFFFFFF as -1.
+    if (characters > ord("9")).any() and _any_match(texts, "[xX]"):
         raise ValueError("an integer is hexadecimal")
     if (characters == ord("+")).any():
         texts = pc.replace_substring_regex(texts, r"^\+(\d)", r"\1")

@@ -21,11 +21,20 @@ from jobrunner.data.columns.inference import type_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.support.spec.column_types import ColumnType, merge_types
 
-_TYPE_BYTES_MAX = 4_096  # A longer type is recorded as MIXED, because the masters store the types of every part.
+# A longer type is recorded as MIXED, because the masters store the types of every part.
+_TYPE_BYTES_MAX = 4_096
+
 MIXED = "mixed"
-JSON = "json"  # The type of a column whose values are restored exactly by parsing them as JSON.
-_JSON_TYPES = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
-_COMMON_TYPES = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
+
+# The type of a column whose values are restored exactly by parsing them as JSON.
+JSON = "json"
+
+# JSON preserves these types, and lists and dicts of them.
+_JSON_TYPES = {type(None), bool, int, float, str}
+
+# Fast path. Integer width is irrelevant in text.
+_COMMON_TYPES = {str: "str", int: "int"}
+
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
 
@@ -246,7 +255,9 @@ def _parse_number(text: str) -> float | int:
     return value
 
 
-FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}  # This and FROM_JSON are `converters` for `restorer`.
+# This and FROM_JSON are `converters` for `restorer`.
+FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}
+
 FROM_JSON: dict[str, Callable[[Any], Any]] = {
     "decimal": Decimal, "date": date.fromisoformat, "datetime": datetime.fromisoformat, "time": time.fromisoformat,
     "bytes": unescaped_bytes,
@@ -254,7 +265,8 @@ FROM_JSON: dict[str, Callable[[Any], Any]] = {
 _FROM_TEXT: dict[str, Callable[[str], Any]] = {
     **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": _parse_number,
     JSON: json.loads,
-    "decimal": lambda text: Decimal(text.strip('"')),  # NaN and infinity are written as JSON strings.
+    # NaN and infinity are written as JSON strings.
+    "decimal": lambda text: Decimal(text.strip('"')),
 }  # fmt: skip
 
 

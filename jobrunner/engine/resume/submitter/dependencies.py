@@ -30,7 +30,8 @@ def dependency_versions(job: JobGraph) -> dict[str, str]:
                 versions = dict(_remote_versions(url))
         except SpecError:
             raise
-        except Exception as error:  # Each store's library has its own exception types.
+        except Exception as error:
+            # Each store's library has its own exception types.
             raise SpecError(f"depends_on: cannot read {shown}: {shown_url(str(error))}") from error
         if not versions:
             raise SpecError(f"{option('depends_on')} names {shown!r}, but there is no such file or directory")
@@ -61,12 +62,14 @@ def _walk(path: str, ancestors: frozenset[str]) -> Iterator[str]:
     real = os.path.realpath(path)
     if is_directory(path) and real not in ancestors:
         for name in os.listdir(path):
-            if name != "__pycache__":  # Running a task changes this directory.
+            # Running a task changes this directory.
+            if name != "__pycache__":
                 yield from _walk(os.path.join(path, name), ancestors | {real})
 
 
 def _version(path: str) -> str:
-    if os.path.isdir(path):  # Its entries are listed separately.
+    if os.path.isdir(path):
+        # Its entries are listed separately.
         return "directory"
     return file_version(path) or _random_version()
 

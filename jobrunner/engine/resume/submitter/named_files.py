@@ -18,7 +18,10 @@ _SUFFIX = (
     r"|h5|hdf5|nc|mat|onnx|safetensors|gguf|pth?|bin|model|faiss|index|shp|gpkg|tiff?|tar|tgz|gz|bz2|zst)"
 )
 _WHOLE_PATH = re.compile(rf".*{_SUFFIX}")
-_PATH_CHARACTER = r"""[^\s'"=:,()]"""  # A character of a path inside a query, a URL or a command.
+
+# A character of a path inside a query, a URL or a command.
+_PATH_CHARACTER = r"""[^\s'"=:,()]"""
+
 _EMBEDDED_PATH = re.compile(rf"(?<!{_PATH_CHARACTER}){_PATH_CHARACTER}+{_SUFFIX}(?![\w.])")
 # These modules of the standard library are native or run programs. SQLite raises no audit event for ATTACH.
 _UNAUDITED_MODULES = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
@@ -47,7 +50,8 @@ def named_files(texts: Collection[str], module_directories: Collection[str]) -> 
         directories = list(dict.fromkeys([*directories, *filter(os.path.isdir, subdirectories)]))[:_DIRECTORIES_MAX]
     joined = (os.path.join(directory, name.lstrip("/")) for directory in directories for name in names)
     paths = dict.fromkeys([*filter(os.path.isfile, joined), *names])
-    return tuple(filter(str.isprintable, paths))[:_FILES_MAX]  # The plan cannot hold surrogates.
+    # The plan cannot hold surrogates.
+    return tuple(filter(str.isprintable, paths))[:_FILES_MAX]
 
 
 def _paths_in(text: str) -> Iterator[str]:

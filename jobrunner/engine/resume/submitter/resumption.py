@@ -53,7 +53,8 @@ from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
 from jobrunner.support.spelling import option
 
-if TYPE_CHECKING:  # Only a resumed run needs the module.
+# Only a resumed run needs the module.
+if TYPE_CHECKING:
     from jobrunner.engine.resume.matching import History, StageMatch, StoredTask
 
 logger = logging.getLogger(__name__)
@@ -287,10 +288,12 @@ class Resumption:
     def _resumed_plan(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
-        if self._ignores_code and -1 in plan.resume.class_order:  # -1 marks a removed class.
+        # -1 marks a removed class.
+        if self._ignores_code and -1 in plan.resume.class_order:
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
             raise SpecError(f"ignore_code_changes: saved rows may use a class that the job no longer has: {missing}")
-        if not code.fingerprinter.may_be_seeded():  # The user's program sets no random seed of its own.
+        if not code.fingerprinter.may_be_seeded():
+            # The user's program sets no random seed of its own.
             plan = replace(plan, seeds=history.latest.seeds)
 
         # The output of a `@whole_split` function depends on where the splits end.

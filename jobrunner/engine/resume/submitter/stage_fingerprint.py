@@ -45,11 +45,16 @@ from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, 
 from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, annotations_of
 from jobrunner.support.spec.params import Params
 
-_LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
+# Larger values are not hashed again for each stage.
+_LARGE_BYTES = 1 << 16
+
 # Larger collections and longer strings are not searched for file names.
 _STRINGS_MAX = 500
 _TEXT_CHARS_MAX = 20_000
-_HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calls to these never affect output.
+
+# Calls to these never affect output.
+_HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})
+
 _HOOKS = frozenset({"setup", "setup_slot", "close", "close_slot"})
 _SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Matches setter names.
 _WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
@@ -104,7 +109,8 @@ class JobFingerprinter:
             if counts[names[number]] > 1:
                 names[number] += f" {digest(self.of({'class': cls}).parts)}"
             seen[names[number]] += 1
-            names[number] += "'" * (seen[names[number]] - 1)  # Tell duplicates apart: C, C', C''.
+            # Tell duplicates apart: C, C', C''.
+            names[number] += "'" * (seen[names[number]] - 1)
         return names
 
     def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
@@ -314,8 +320,10 @@ class _StageSnapshot(JobSnapshot):
         namespace = function.__globals__
         modules = {name: namespace[name] for name in global_names(code) if isinstance(namespace.get(name), ModuleType)}
         modules = {name: value for name, value in modules.items() if self.is_job_module(value.__name__)}
-        if modules:  # Disassembling is slow.
-            for name in modules.keys() & _passed_globals(code):  # The callee may read any attribute.
+        # Disassembling is slow.
+        if modules:
+            # The callee may read any attribute.
+            for name in modules.keys() & _passed_globals(code):
                 self._add_globals(modules[name].__name__, list(vars(modules[name])))
         if "__doc__" in global_names(code):
             self._add_value(module.__doc__, (module.__name__, "__doc__"))
@@ -347,7 +355,9 @@ class _StageSnapshot(JobSnapshot):
             function = value.__func__
         else:
             function = value
-        if isinstance(place[0], int) and id(function) in self._other_stage_functions:  # An int identifies a class.
+
+        # An int identifies a class.
+        if isinstance(place[0], int) and id(function) in self._other_stage_functions:
             self._skipped_methods.append((value, place))
         else:
             super()._add_value(value, place)
@@ -457,9 +467,11 @@ class _StageSnapshot(JobSnapshot):
                 return [value.func, value.info]
             case "pydantic.TypeAdapter":
                 return [value._type, value._config]
-            case "pydantic.ValidateCallWrapper" if hasattr(value, "function"):  # It evaluates the annotations.
+            case "pydantic.ValidateCallWrapper" if hasattr(value, "function"):
+                # It evaluates the annotations.
                 return [*super()._reduce(value), _type_hints(value.function)]
-            case "msgspec.Factory":  # It cannot be pickled.
+            case "msgspec.Factory":
+                # It cannot be pickled.
                 return [value.factory]
         return super()._reduce(value)
 
@@ -532,7 +544,8 @@ class _StageSnapshot(JobSnapshot):
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
         strings: frozenset[str] = frozenset()
-        if may_read_unaudited(self._packages, self.names):  # The code may open files without a Python audit event.
+        if may_read_unaudited(self._packages, self.names):
+            # The code may open files without a Python audit event.
             strings = frozenset(self._texts - docstrings)
         return CodeFingerprint(parts=parts, reuse_blockers=self._reuse_blockers, texts=strings)
 

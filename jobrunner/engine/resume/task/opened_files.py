@@ -36,8 +36,12 @@ from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import JOBRUNNER_DIRECTORY, is_installed, package_copy
 from jobrunner.support.system import portability
 
-FILES_MAX = 1_000  # Each record lists its files, so their number must be limited.
-VARIABLE_PREFIX = "environment variable "  # With the name of a variable, this takes the place of a path.
+# Each record lists its files, so their number must be limited.
+FILES_MAX = 1_000
+
+# With the name of a variable, this takes the place of a path.
+VARIABLE_PREFIX = "environment variable "
+
 _HASHED_BYTES_MAX = 1 << 16
 _SPECIAL = "special"  # The version of a device, a pipe or a socket.
 
@@ -63,11 +67,19 @@ _JOBRUNNER_IO_PATHS = (
 )
 _JOBRUNNER_IO = tuple(JOBRUNNER_DIRECTORY + path for path in _JOBRUNNER_IO_PATHS)
 _PUBLIC_READERS = (JOBRUNNER_DIRECTORY + "commit/open_output.py", JOBRUNNER_DIRECTORY + "commit/reader.py")
-_STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
-_NETRC = "/netrc.py"  # aiohttp reads these credentials for Azure, in a thread that has no jobrunner frames.
+
+# It reads the credentials and certificates of object stores.
+_STORE_THREAD = "fsspecIO"
+
+# aiohttp reads these credentials for Azure, in a thread that has no jobrunner frames.
+_NETRC = "/netrc.py"
+
 # These modules search the directories in sys.path, whose entries change whenever an output is written there.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
-_MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
+
+# A job may list its own plugins with pkgutil.
+_MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")
+
 # multiprocessing and its derivatives start an interpreter without an event, and then open a pipe to it in these files.
 _STARTS_INTERPRETER = re.compile(r"/popen_(spawn|forkserver|loky)\w*\.py$")
 _INTERPRETER = re.compile(r"""(^|[\s/"'])python[\d.]*($|[\s"'])""")
@@ -246,7 +258,8 @@ class ReadObserver:
         current_reads = self._current_reads
         self._current_reads = {}
         self._created = set()
-        for absolute, file in list(current_reads.items()):  # Another thread may still add one.
+        # Another thread may still add one.
+        for absolute, file in list(current_reads.items()):
             if file is None or len(self._task_reads) > FILES_MAX or file.is_scratch():
                 continue
             was_temporary_link = file.version and not os.path.exists(absolute)
@@ -288,7 +301,8 @@ class ReadObserver:
 
         access = flags & os.O_ACCMODE
         absolute = _absolute(path)
-        if flags & os.O_EXCL and os.path.lexists(absolute):  # The call will fail, and create nothing.
+        if flags & os.O_EXCL and os.path.lexists(absolute):
+            # The call will fail, and create nothing.
             return
 
         starts_empty = flags & (os.O_TRUNC | os.O_EXCL)
@@ -384,7 +398,8 @@ class ReadObserver:
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
         """Return a file's path and version, or None if the file is ignored."""
         real = os.path.realpath(path)
-        if package_copy.roots and real.startswith(package_copy.directory):  # Its path varies by run.
+        if package_copy.roots and real.startswith(package_copy.directory):
+            # Its path varies by run.
             return _OpenedFile(real.removeprefix(package_copy.directory), real, file_version(real), is_input=False)
         if self._is_exempt(real):
             return None
@@ -417,7 +432,8 @@ _HANDLERS: dict[str, Callable[..., None]] = {
     "os.exec": ReadObserver.on_program,
     "os.posix_spawn": ReadObserver.on_program,
     "os.system": ReadObserver.on_program,
-    "os.mkdir": lambda *_: None,  # It counts only as activity.
+    # It counts only as activity.
+    "os.mkdir": lambda *_: None,
     "jobrunner.unobserved_output": ReadObserver.on_table,
     "jobrunner.variable": ReadObserver.on_variable,
 }
@@ -437,7 +453,8 @@ def _absolute(path: str) -> str:
         if os.pardir in path:
             return os.path.join(os.getcwd(), path)
         return os.path.abspath(path)
-    except OSError:  # The working directory has been deleted.
+    except OSError:
+        # The working directory has been deleted.
         return path
 
 

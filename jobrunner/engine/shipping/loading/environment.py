@@ -29,10 +29,14 @@ from jobrunner.support.extras import DEPENDENCIES
 from jobrunner.support.system.files import make_directories, user_cache
 from jobrunner.support.system.ownership import other_writers
 
-_ENVIRONMENTS_MAX = 10  # The least recently used environment is evicted first.
+# The least recently used environment is evicted first.
+_ENVIRONMENTS_MAX = 10
+
 _TIMEOUT_S = 1800.0
 _ERROR_LINES_MAX = 12
-ARROW_FOR_NUMPY_1 = "pyarrow>=17,<26"  # Later versions need numpy 2, but do not declare it.
+
+# Later versions need numpy 2, but do not declare it.
+ARROW_FOR_NUMPY_1 = "pyarrow>=17,<26"
 
 
 def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conflict: Callable[[], None]) -> None:
@@ -141,7 +145,8 @@ def _prune(root: Path) -> None:
     """Evict the least recently used environments, complete or not, skipping those in use."""
     used_at = {}
     for directory in filter(Path.is_dir, root.iterdir()):
-        with contextlib.suppress(FileNotFoundError):  # Another worker has just evicted it.
+        # Another worker has just evicted it.
+        with contextlib.suppress(FileNotFoundError):
             used_at[directory] = directory.stat().st_mtime
     for directory in sorted(used_at, key=used_at.__getitem__)[:-_ENVIRONMENTS_MAX]:
         lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -30,8 +30,13 @@ from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunctio
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})  # Types without components.
 LARGE_ATOM_BYTES = 1024
 MISSING: Any = object()
-_MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
-_FEW_PARTS = 64  # Only a container with fewer items is searched for large strings.
+
+# The last version whose output does not depend on identity or interning.
+_MARSHAL_VERSION = 2
+
+# Only a container with fewer items is searched for large strings.
+_FEW_PARTS = 64
+
 # A handle is an object with unpicklable state, such as a client. Containers from these modules are never handles.
 CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
@@ -176,7 +181,8 @@ class Fingerprinter:
         if cls is CellType:
             try:
                 return self._hash("cell", [value.cell_contents])
-            except ValueError:  # The cell is empty.
+            except ValueError:
+                # The cell is empty.
                 return ("cell",)
 
         if cls in (PickleBuffer, bytearray):
@@ -192,7 +198,8 @@ class Fingerprinter:
             return "function", function.__module__, function.__qualname__
         parts: list[object] = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
         parts += [vars(function), _without_main_alias(function.__globals__.get("__name__"))]
-        if module_of_globals(function) is None:  # Created by exec, so its globals are pickled with it.
+        if module_of_globals(function) is None:
+            # Created by exec, so its globals are pickled with it.
             parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
         return self._hash("function", parts)
 
@@ -266,7 +273,8 @@ def _reduce_like_pickler(value: object) -> Any:
         return reduce_environment(value)
     if reducer := REDUCERS.get(type(value)):
         return reducer(value)
-    return reduce_validated_call(value) or value.__reduce_ex__(5)  # pydantic.validate_call needs its own reducer.
+    # pydantic.validate_call needs its own reducer.
+    return reduce_validated_call(value) or value.__reduce_ex__(5)
 
 
 def reduce_environment(environment: object) -> tuple[object, ...]:
@@ -290,7 +298,8 @@ def is_type_alias(value: object) -> bool:
 def alias_value(alias: Any) -> object:
     try:
         return alias.__value__
-    except NameError:  # It uses a name that exists only under TYPE_CHECKING.
+    except NameError:
+        # It uses a name that exists only under TYPE_CHECKING.
         return Any
 
 

@@ -34,7 +34,9 @@ from jobrunner.support.system.gc_pause import gc_paused
 JOBRUNNER_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STDLIB_DIRECTORY = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED_MARKERS = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
-_parse_locks: "dict[int, threading.Lock]" = {}  # Keyed by pid, because a forked child may inherit a held lock.
+
+# Keyed by pid, because a forked child may inherit a held lock.
+_parse_locks: "dict[int, threading.Lock]" = {}
 
 
 def is_installed(file: str) -> bool:
@@ -45,11 +47,16 @@ def is_installed(file: str) -> bool:
 # The guards below keep a worker's import from repeating side effects that belong in the submitter. At its top level,
 # a script may submit a job, delete its output directory or write its input.
 
-_IMPORTING = "JOBRUNNER_IMPORTING"  # An environment variable, so that `jobrunner run` in a subprocess inherits it.
+# An environment variable, so that `jobrunner run` in a subprocess inherits it.
+_IMPORTING = "JOBRUNNER_IMPORTING"
+
 MAIN_GUARD_HINT = 'move this under `if __name__ == "__main__":`'
 # For each audit event that can destroy data, the positions of its path arguments.
 _PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
-_OPEN_FLAGS = 2  # The position of the flags among the arguments of the event `open`.
+
+# The position of the flags among the arguments of the event `open`.
+_OPEN_FLAGS = 2
+
 _importing_threads: list[int] = []  # Threads whose file operations are checked.
 _created_paths: set[str] = set()  # Paths created by the import, which it may therefore modify.
 
@@ -180,7 +187,8 @@ class _BundleFinder:
             return None
         search = module.search and [package_copy.path_of(directory) for directory in module.search]
         if not module.file:
-            if search and search != module.search:  # importlib.resources needs a real namespace package.
+            # importlib.resources needs a real namespace package.
+            if search and search != module.search:
                 return PathFinder.find_spec(name, [os.path.dirname(directory) for directory in search])
             spec = ModuleSpec(name, None, is_package=True)
             spec.submodule_search_locations = search
@@ -217,7 +225,8 @@ class _BundleLoader(SourceFileLoader):
         try:
             with files_protected() if may_change_files else contextlib.nullcontext():
                 exec(code, vars(module))
-        except (Exception, SystemExit) as error:  # argparse exits if it lacks an argument.
+        except (Exception, SystemExit) as error:
+            # argparse exits if it lacks an argument.
             _advise_main_guard(error, code)
             raise
 

@@ -15,7 +15,8 @@ from jobrunner.data.formats.values.spool import encode_table
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.errors import Fatal
 
-_NO_SOURCE_FILE = rb"(?![\w/]+\.py)"  # Ignore source files, which appear in tracebacks in logs and bad records.
+# Ignore source files, which appear in tracebacks in logs and bad records.
+_NO_SOURCE_FILE = rb"(?![\w/]+\.py)"
 
 
 def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:

@@ -38,12 +38,15 @@ from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, l
 from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shuffle import repartition
 
-_IMMUTABLE = ATOMS | {  # ATOMS are the built-in scalar types, such as int and str.
+# ATOMS are the built-in scalar types, such as int and str.
+_IMMUTABLE = ATOMS | {
     *(range, Decimal, Fraction, re.Pattern, struct.Struct),
     *(PosixPath, PurePosixPath, MethodDescriptorType, FunctionTraits),
     *(datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone),
 }
-_STATELESS_MODULES = frozenset(  # Includes submodules. The global RNGs are reseeded for each task.
+
+# Includes submodules. The global RNGs are reseeded for each task.
+_STATELESS_MODULES = frozenset(
     """
     base64 binascii bisect builtins collections datetime fractions functools genericpath hashlib heapq itertools
     jobrunner json math numpy operator pathlib posixpath pyarrow random re statistics string struct time unicodedata
@@ -209,7 +212,8 @@ def _function_referents(
             parts += [sys.modules[name], sys.modules[name.partition(".")[0]]]
         names.add(name)
     for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # The cell is empty.
+        # The cell is empty.
+        with contextlib.suppress(ValueError):
             parts.append(cell.cell_contents)
     return parts + [function.__globals__.get(name, vars(builtins).get(name)) for name in global_names(code)]
 
@@ -226,7 +230,9 @@ def _is_stateless_callable(value: object) -> bool:
     name = getattr(value, "__name__", None)
     if not isinstance(module, str) or not isinstance(name, str):
         return False
-    if not _is_stateless_module(module.lstrip("_")) or _UNSAFE_NAMES.fullmatch(name):  # `_functools` is `functools`.
+
+    # `_functools` is `functools`.
+    if not _is_stateless_module(module.lstrip("_")) or _UNSAFE_NAMES.fullmatch(name):
         return False
     return look_up(sys.modules.get(module), name) is value
 

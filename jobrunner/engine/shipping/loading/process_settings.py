@@ -120,7 +120,8 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
         value = os.fsdecode(encoded_value)
         if name not in inherited:
             os.environ[name] = value
-        elif os.environ.get(name) != value and name != "CUDA_VISIBLE_DEVICES":  # Each task has its own GPUs.
+        elif os.environ.get(name) != value and name != "CUDA_VISIBLE_DEVICES":
+            # Each task has its own GPUs.
             warn(f"tasks use this worker's environment variable {name}, not the value that the submitter has set")
     if b"TZ" in variables:
         time.tzset()
@@ -141,7 +142,8 @@ def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
 
 def _variable_name(function: FunctionType, lookup: dis.Instruction, argument: dis.Instruction | None) -> str | None:
     """Return the variable name that is passed to `lookup`, if `argument` loads it from a constant or a global."""
-    if argument is None or lookup.argval == "expandvars":  # Its argument is a string with any number of names.
+    # Its argument is a string with any number of names.
+    if argument is None or lookup.argval == "expandvars":
         return None
     name = None
     if argument.opname == "LOAD_CONST":

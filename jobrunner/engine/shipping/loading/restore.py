@@ -29,7 +29,8 @@ from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, apply_variables
 from jobrunner.support.errors import Fatal
 
-Place = tuple[str | int, str]  # A module name or class number, and an attribute path within it.
+# A module name or class number, and an attribute path within it.
+Place = tuple[str | int, str]
 
 
 class SavedModule(msgspec.Struct, frozen=True, array_like=True):
@@ -178,7 +179,8 @@ class _Restorer(Fingerprinter):
         # Compare all values before replacing any, because one may contain another.
         imported = [self._find_equal(value) for value in values]
         changed_groups = {value.group for value, equal in zip(values, imported, strict=True) if equal is MISSING}
-        unshipped_groups = {value.group for value in values if value.problem}  # Only the import can create these.
+        # Only the import can create these.
+        unshipped_groups = {value.group for value in values if value.problem}
         replaced_groups = changed_groups - unshipped_groups
         for value, equal in zip(values, imported, strict=True):
             chosen = equal
@@ -276,7 +278,8 @@ class _Restorer(Fingerprinter):
         if not value.problem:
             return MISSING
         for candidate in candidates.values():
-            if candidate is None and value.is_assigned:  # For example, a connection that each process opens lazily.
+            if candidate is None and value.is_assigned:
+                # For example, a connection that each process opens lazily.
                 return None
             if value.may_differ or self._is_incomparable(candidate):
                 consequence = "tasks use the one created by this worker's import"

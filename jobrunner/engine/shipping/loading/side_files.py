@@ -26,7 +26,9 @@ from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.system.files import make_directories, remove_tree
 
 _LINKS_MAX = 10_000
-_LINKED_LEVELS = 4  # Enough parent directories to reach the workspace from a package in `libs/NAME/src`.
+
+# Enough parent directories to reach the workspace from a package in `libs/NAME/src`.
+_LINKED_LEVELS = 4
 
 
 def enter_files(files: Sequence[SideFile], code_file: str) -> None:
@@ -82,7 +84,8 @@ def _extract(directory: str, write: Callable[[str], None]) -> None:
             os.rename(temporary, directory)
         except BaseException as error:
             remove_tree(temporary)
-            if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Otherwise another process was first.
+            # Otherwise another process was first.
+            if not (isinstance(error, OSError) and os.path.isdir(directory)):
                 raise
 
 
@@ -122,7 +125,8 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
 
 def _write(file: SideFile, path: str) -> None:
     with open(path, "xb") as target:
-        if file.is_stored:  # `data` is only a reference to a large blob.
+        if file.is_stored:
+            # `data` is only a reference to a large blob.
             target.writelines(read_stored(file.data))
         else:
             target.write(file.data)
@@ -134,7 +138,8 @@ def _unpack(archive: SideFile, path: str) -> None:
     _write(archive, packed)
     os.mkdir(path)
     if read_head(packed, 2) == b"PK":  # The magic number of zip files.
-        import zipfile  # Lazy, because every task process loads this module at its start.
+        # Lazy, because every task process loads this module at its start.
+        import zipfile
 
         with zipfile.ZipFile(packed) as zipped:
             for member in zipped.infolist():

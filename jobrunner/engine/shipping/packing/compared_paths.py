@@ -43,7 +43,8 @@ def _compared_names(codes: Sequence[CodeType]) -> Iterator[str]:
     """Yield the variables and attributes that this code compares with anything but a constant."""
     lines = {(code.co_filename, line) for code in codes for _, _, line in code.co_lines()}
     for file in {code.co_filename for code in codes}:
-        with suppress(SyntaxError):  # A notebook's cell may have magics.
+        # A notebook's cell may have magics.
+        with suppress(SyntaxError):
             for node in ast.walk(parse_module("".join(linecache.getlines(file)))):
                 if not isinstance(node, ast.Compare | ast.Call) or (file, node.lineno) not in lines:
                     continue

@@ -11,7 +11,8 @@ from jobrunner.support.system.hash_seed import has_hash_seed
 
 logger = logging.getLogger(__name__)
 
-_ITEMS_MAX = 1_000  # A larger collection holds data, which would take long to search.
+# A larger collection holds data, which would take long to search.
+_ITEMS_MAX = 1_000
 
 
 def warn_of_other_hash_seed(job: JobGraph) -> None:

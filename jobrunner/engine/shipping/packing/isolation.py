@@ -31,8 +31,11 @@ from jobrunner.engine.shipping.packing.local_modules import is_local_module
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.support.errors import SpecError
 
-_LARGE_BYTES = 1 << 20  # Comparing a larger value after each task could take longer than the task.
-_FAILED_RUNS_MAX = 100  # Each remembered run keeps its values alive.
+# Comparing a larger value after each task could take longer than the task.
+_LARGE_BYTES = 1 << 20
+
+# Each remembered run keeps its values alive.
+_FAILED_RUNS_MAX = 100
 
 
 class _Variable(msgspec.Struct, frozen=True):

@@ -131,7 +131,8 @@ class _ModuleSearch:
         self._unread.append(name)
 
     def add_main(self) -> None:
-        main = sys.modules["__main__"]  # The submitting script, which workers import under the name MAIN_ALIAS.
+        # The submitting script, which workers import under the name MAIN_ALIAS.
+        main = sys.modules["__main__"]
         file = str(main.__file__)
         try:
             with open(file, "rb") as opened:
@@ -153,7 +154,8 @@ class _ModuleSearch:
             for name, members in _imports(code, package):
                 self.add_module(name)
                 if self._spec(name) is not None:
-                    for member in members:  # A member may be a module.
+                    # A member may be a module.
+                    for member in members:
                         self.add_module(f"{name}.{member}")
                     continue
                 self.imported |= {name, *(f"{name}.{member}" for member in members)}
@@ -281,11 +283,13 @@ def _has_packages(directory: str) -> bool:
     """Return True if pip has installed packages in this directory, as `pip install --target` does."""
     try:
         return any(name.endswith(".dist-info") for name in os.listdir(directory))
-    except OSError:  # The path is inside an archive.
+    except OSError:
+        # The path is inside an archive.
         return False
 
 
-@lru_cache(maxsize=4 * MODULES_MAX)  # Code objects compare by value, so a modified file misses the cache.
+# Code objects compare by value, so a modified file misses the cache.
+@lru_cache(maxsize=4 * MODULES_MAX)
 def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
     """Return the number of leading dots, the module name and the imported names of each import."""
     instructions = [step for step in dis.get_instructions(code) if step.opname not in _IGNORED_INSTRUCTIONS]
@@ -303,7 +307,8 @@ def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]
 
 
 def _may_import(code: CodeType) -> bool:
-    return _IMPORT in code.co_code[::2] or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)  # Even bytes are opcodes.
+    # Even bytes are opcodes.
+    return _IMPORT in code.co_code[::2] or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
@@ -320,7 +325,8 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
             yield absolute, members
 
 
-@lru_cache(maxsize=MODULES_MAX)  # Each job visits its modules in the same order, so a smaller cache would never hit.
+# Each job visits its modules in the same order, so a smaller cache would never hit.
+@lru_cache(maxsize=MODULES_MAX)
 def _code_with_imports(source: bytes, file: str) -> Iterable[CodeType]:
     try:
         codes = nested_code(compile(source, file, "exec", dont_inherit=True))

@@ -28,7 +28,10 @@ _FILES_MAX = 10_000
 _SHOWN_MAX = 10
 _HIDDEN = re.compile(r"\..*|__pycache__|.*\.(env|key|token)|.*key\.pem")
 _SKIP = ".jobrunner-skip"  # A marker file with which users exclude a directory.
-_NON_DATA_MARKERS = (_SKIP, "pyvenv.cfg", "cluster.toml", "_SUCCESS")  # These exclude their directory.
+
+# These exclude their directory.
+_NON_DATA_MARKERS = (_SKIP, "pyvenv.cfg", "cluster.toml", "_SUCCESS")
+
 _USES_FILES = re.compile(rb"__file__|importlib|pkgutil|__import__")
 
 
@@ -60,7 +63,8 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     return PackageFiles(
         roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},
         importable={root.stem: str(root.resolve().parent) for root in sorted(roots) if _is_importable(root)},
-        files=load_files(shipped, spools, "<packages>", bytes_max=-1),  # -1 puts all files in a large blob.
+        # -1 puts all files in a large blob.
+        files=load_files(shipped, spools, "<packages>", bytes_max=-1),
         modified_ns={path: os.stat(path).st_mtime_ns for path in shipped},
         left_out=[str(path) for path in paths if str(path) not in shipped],
         metadata=metadata,

@@ -34,8 +34,11 @@ from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
 
-_FILES_DIVISOR = 16  # Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
-_VALUES_BYTES_MIN = 1 << 16  # Minimum space for globals, so that they are not blamed if files fill the bundle.
+# Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
+_FILES_DIVISOR = 16
+
+# Minimum space for globals, so that they are not blamed if files fill the bundle.
+_VALUES_BYTES_MIN = 1 << 16
 
 
 def pack_job(

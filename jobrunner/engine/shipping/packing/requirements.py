@@ -111,7 +111,8 @@ class RequirementsReader:
                     self.directories.append(path.resolve())
                 elif not path.name.startswith("jobrunner-"):
                     yield self._attach(path) + local["rest"]
-            elif is_jobrunner(line.partition("@")[0]):  # Workers already have it.
+            elif is_jobrunner(line.partition("@")[0]):
+                # Workers already have it.
                 if "[" in line:
                     raise SpecError(f"requirements: replace {line!r} with the libraries of those extras; {NOT_ON_PYPI}")
             elif _UNPINNED_URL.search(line):

@@ -73,7 +73,10 @@ READS_ANY_ATTRIBUTE = frozenset(
     {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
 )
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
-_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # pandas and DuckDB resolve globals in query strings.
+
+# pandas and DuckDB resolve globals in query strings.
+_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})
+
 _NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
 _METHODS = (FunctionType, staticmethod, classmethod, property)
 _FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__")
@@ -145,7 +148,8 @@ class JobSnapshot(Fingerprinter):
         if self.is_job_module(defining_module):
             self._add_module(defining_module)
             self.used.clear()
-        self.fingerprint(roots)  # This calls `visit` for the objects that it encounters.
+        # This calls `visit` for the objects that it encounters.
+        self.fingerprint(roots)
         self._read_all()
 
     def is_job_module(self, module: str | None) -> bool:
@@ -168,7 +172,8 @@ class JobSnapshot(Fingerprinter):
         for function in self._functions.values():
             for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
                 if name in names:
-                    with contextlib.suppress(ValueError):  # The cell is empty.
+                    # The cell is empty.
+                    with contextlib.suppress(ValueError):
                         values.append(cell.cell_contents)
         return values
 
@@ -498,7 +503,8 @@ class JobSnapshot(Fingerprinter):
             return sink.getvalue()
 
         cls = self.classes[number]
-        skeleton = None  # A pickle that creates the class without its attributes.
+        # A pickle that creates the class without its attributes.
+        skeleton = None
         internals = {}
 
         # Workers report the error if they need these pickles.
@@ -550,7 +556,8 @@ class _SnapshotPickler(CodePickler):
     def persistent_id(self, value: Any) -> tuple[str, int | str | bytes] | None:
         cls = type(value)
         is_in_package = self._roots and cls in (str, PosixPath) and str(value).startswith(self._roots)
-        if is_in_package and value not in self._source_files:  # Tracebacks keep the submitter's file names.
+        # Tracebacks keep the submitter's file names.
+        if is_in_package and value not in self._source_files:
             return cls.__name__, os.fsencode(value)
         if cls in ATOMS and not is_large_atom(value):
             return None
@@ -576,7 +583,8 @@ class _SnapshotPickler(CodePickler):
             arguments = value.__code__, module, value.__closure__
             return restore.make_function, arguments, attributes, None, None, restore.set_attributes
 
-        if cls is CellType:  # Filled after creation, to support shared and recursive closures.
+        if cls is CellType:
+            # Filled after creation, to support shared and recursive closures.
             with contextlib.suppress(ValueError):
                 return restore.make_cell, (), {"cell_contents": value.cell_contents}, None, None, restore.set_attributes
             return restore.make_cell, ()

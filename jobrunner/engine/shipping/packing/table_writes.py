@@ -32,7 +32,8 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
     """Raise SpecError if a worker that imports the `roots` would repeat a write of the submitter."""
     pattern = f"{_WRITE}|{_OPENS_TABLE}".encode()
     if not any(module.was_imported and re.search(pattern, module.source) for module in modules):
-        return  # Most jobs need no syntax tree.
+        # Most jobs need no syntax tree.
+        return
     unread = {module.name: module for module in modules if module.was_imported}
     pending = list(roots)
     if "__main__" in pending:
@@ -96,7 +97,9 @@ def _writes_file(call: ast.Call, *, is_statement: bool) -> bool:
         return False
     if is_statement:
         return bool(call.args or call.keywords) and re.fullmatch(_WRITE, name) is not None
-    if not call.args:  # Without a path, `to_csv` returns text.
+
+    # Without a path, `to_csv` returns text.
+    if not call.args:
         return False
     if isinstance(call.func, ast.Attribute):
         return re.fullmatch(_WRITING_METHOD, name) is not None

@@ -24,8 +24,12 @@ from jobrunner.engine.shuffle.files.frames import (
 from jobrunner.engine.shuffle.files.runs import StoredRun
 from jobrunner.support.errors import TaskError
 
-_DECODED_BYTES_MAX = 1 << 16  # Consecutive frames are decoded into one batch up to this size.
-_MESSAGE_PREFIX_BYTES = 8  # An IPC message starts with a marker and the length of its metadata, of 4 bytes each.
+# Consecutive frames are decoded into one batch up to this size.
+_DECODED_BYTES_MAX = 1 << 16
+
+# An IPC message starts with a marker and the length of its metadata, of 4 bytes each.
+_MESSAGE_PREFIX_BYTES = 8
+
 _EXTENSION_KEY = b"ARROW:extension:name"
 
 

@@ -35,11 +35,17 @@ from jobrunner.support.system.files import open_with_named_errors
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
-ROWS_VERSION: Final = 3  # The version of the row encoding and the key hash. Different versions must never mix.
+# The version of the row encoding and the key hash. Different versions must never mix.
+ROWS_VERSION: Final = 3
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
-_INDEX_ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.
-_FIELDS = struct.Struct("<QQIIII")  # The fields of `_Trailer` before `schemas`, and the length of the schemas.
+
+# The offset of a block's end, and the crc32 of its bytes.
+_INDEX_ENTRY = struct.Struct("<QI")
+
+# The fields of `_Trailer` before `schemas`, and the length of the schemas.
+_FIELDS = struct.Struct("<QQIIII")
+
 _TRAILER_END = struct.Struct("<I8s")  # The crc32 of the schemas and the fields, and the magic.
 _TRAILER_BYTES = _FIELDS.size + _TRAILER_END.size
 
@@ -390,7 +396,9 @@ def _read_offer(root: Path, path: Path) -> BlockOffer | None:
 
 PATH = "/blocks"
 MAPS_MAX = 2_000  # Keeps requests well below the server's size limit.
-BLOCKS_MAX = 100_000  # The limit for a request with several maps. It bounds the server's memory for index entries.
+
+# The limit for a request with several maps. It bounds the server's memory for index entries.
+BLOCKS_MAX = 100_000
 
 
 class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

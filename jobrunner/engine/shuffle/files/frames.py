@@ -32,9 +32,15 @@ LAYOUTS_MAX = 1 << 16
 _CODEC_NUMBERS = {"none": 0, "lz4": 1, "zstd": 2}
 _ARROW_CODECS = {1: "lz4_raw", 2: "zstd"}
 _FRAME_BYTES_MAX = (1 << 32) - 1
-_COMPRESSED_BYTES_MIN = 512  # A smaller body gains too little.
+
+# A smaller body gains too little.
+_COMPRESSED_BYTES_MIN = 512
+
 _COMPRESSED_BYTES_MAX = 3 << 29  # The input of LZ4 must be smaller than 2 GiB.
-_LARGE_BODY_BYTES = 1 << 18  # A smaller body is compressed without first testing a sample.
+
+# A smaller body is compressed without first testing a sample.
+_LARGE_BODY_BYTES = 1 << 18
+
 _SAMPLE_BYTES = 1 << 14
 _LENGTH_BYTES = 4
 

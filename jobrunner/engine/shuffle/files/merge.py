@@ -178,7 +178,8 @@ def _remove_pass(scratch: Path, level: int) -> None:
 
 def fold_batches(batches: Iterable[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[pa.RecordBatch]:
     """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
-    last_row: list[pa.RecordBatch] = []  # Partial result of the last key, which may continue in the next batch.
+    # Partial result of the last key, which may continue in the next batch.
+    last_row: list[pa.RecordBatch] = []
     for batch in batches:
         rows = fold_sorted(concat_rows([*last_row, batch]), reducer)
         last_row = [rows.slice(len(rows) - 1)]
@@ -247,7 +248,8 @@ def _take_bytes(batches: Iterator[pa.RecordBatch], bytes_max: int) -> list[pa.Re
 
 def _keyed_by_value(key: object, values: pa.Array, zones: Zones) -> pa.RecordBatch:
     """Return rows whose keys are the canonical encodings of their values. Adds their time zones to `zones`."""
-    if values.type == ENCODED:  # These values are already encoded like keys.
+    if values.type == ENCODED:
+        # These values are already encoded like keys.
         return make_rows(values, values)
     if pa.types.is_int64(values.type):
         return make_rows(encode_ints(numbers_of(values)), values)

@@ -41,8 +41,11 @@ from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.spec.plan_values import ShufflePlan
 
-_SMALL_DIVISOR = 512  # A run is small if it takes at most 1/512 of the buffer: 128 KiB by default.
-_JOINED_DIVISOR = 4  # Small runs are joined up to 1/4 of the buffer.
+# A run is small if it takes at most 1/512 of the buffer: 128 KiB by default.
+_SMALL_DIVISOR = 512
+
+# Small runs are joined up to 1/4 of the buffer.
+_JOINED_DIVISOR = 4
 
 
 class _PairLayout(msgspec.Struct, frozen=True):
@@ -143,7 +146,8 @@ class FileRun(StoredRun, frozen=True):
     def frames(self) -> Iterator[Frame]:
         with open(self.path, "rb") as file:
             for header, start in self._locate_frames(file.fileno()):
-                stored = memoryview(pa.allocate_buffer(header.stored_bytes))  # A bytearray would be zero-filled.
+                # A bytearray would be zero-filled.
+                stored = memoryview(pa.allocate_buffer(header.stored_bytes))
                 file.seek(start)
                 if file.readinto(stored) < len(stored):
                     raise CorruptData(f"{self.path}: ends within a frame", path=str(self.path))
@@ -184,7 +188,8 @@ def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Sort
     small_bytes = limits.buffer_bytes // _SMALL_DIVISOR
     groups: list[list[StoredRun]] = []
     sizes: list[int] = []
-    can_extend = False  # More runs may be added to the last group.
+    # More runs may be added to the last group.
+    can_extend = False
     for run in runs:
         size = sum(header.size for header in run.headers())
         is_small = size <= small_bytes

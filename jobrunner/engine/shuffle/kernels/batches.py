@@ -11,7 +11,8 @@ from jobrunner.data.columns.arrow import Integers, cast_bytes, number_column, nu
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.system.imports import pc
 
-_DECODED_BYTES = 1 << 22  # Dictionary and run-end encoded arrays are decoded in steps of about this size.
+# Dictionary and run-end encoded arrays are decoded in steps of about this size.
+_DECODED_BYTES = 1 << 22
 
 
 def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:

@@ -48,8 +48,13 @@ from jobrunner.support.system.imports import pc
 
 PICKLED = pa.large_binary()
 ENCODED = pa.binary()
-_ENCODED_LENGTH_MAX = 1 << 26  # Total length of the strings in one new ENCODED column, whose offsets have 32 bits.
-_FLAT_ITEMS_MAX = 64  # A larger mutable container is pickled immediately, so that its size is known.
+
+# Total length of the strings in one new ENCODED column, whose offsets have 32 bits.
+_ENCODED_LENGTH_MAX = 1 << 26
+
+# A larger mutable container is pickled immediately, so that its size is known.
+_FLAT_ITEMS_MAX = 64
+
 _concat_batches = getattr(pa, "concat_batches", None)  # New in pyarrow 19.
 
 
@@ -118,7 +123,8 @@ def key_columns(keys: Sequence[object]) -> KeyColumns:
 def _pickle_key(pickler: RowPickler, key: object) -> bytes:
     try:
         return pickler.dump(key)
-    except BadValue:  # For example, a string that refers to the document that it was parsed from.
+    except BadValue:
+        # For example, a string that refers to the document that it was parsed from.
         return pickler.dump(normalize_key(key))
 
 
@@ -195,7 +201,8 @@ class CapturedValues:
                 if kind is tuple:
                     items = value
                 elif kind not in copiers:
-                    items = (value,)  # The value is mutable, so it is pickled below.
+                    # The value is mutable, so it is pickled below.
+                    items = (value,)
                 else:
                     items = copy = copiers[kind](value)
                     if len(items) > _FLAT_ITEMS_MAX:
@@ -362,7 +369,9 @@ def _fixed_bytes(column: pa.Array) -> int:
     return 8
 
 
-_NONE_TAG = 0x01  # A tag is the first byte of an encoded key, and identifies its type.
+# A tag is the first byte of an encoded key, and identifies its type.
+_NONE_TAG = 0x01
+
 _STR_TAG = 0x06
 _BYTES_TAG = 0x07
 
@@ -401,7 +410,8 @@ def _decode_uniform(column: pa.Array) -> pa.Array | None:
         return body
     try:
         return body.cast(pa.string())
-    except pa.ArrowInvalid:  # Arrow rejects lone surrogates as invalid UTF-8.
+    except pa.ArrowInvalid:
+        # Arrow rejects lone surrogates as invalid UTF-8.
         return None
 
 

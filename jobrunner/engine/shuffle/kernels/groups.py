@@ -27,7 +27,9 @@ from jobrunner.support.errors import TaskError
 
 NO_KEY = object()
 _EXPIRED = object()  # Marks an iterator whose group has ended.
-_STREAMED = 1 << 62  # A placeholder for the size of a group that may continue in later batches.
+
+# A placeholder for the size of a group that may continue in later batches.
+_STREAMED = 1 << 62
 
 # Takes a key and its rows in batches, and yields its values in sorted order, in lists.
 GroupSorter = Callable[[object, Iterator[pa.RecordBatch]], Iterator[list[object]]]
@@ -170,7 +172,8 @@ class GroupIterator:
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
         calls = TimedCalls(function.call, function.label, returns_iterable=True)
         skips_validation = function.is_plain_generator
-        values_left = self._step  # The number of values until the current step ends.
+        # The number of values until the current step ends.
+        values_left = self._step
 
         # `call` is timed for a sample of groups.
         for call, groups in calls.runs(chain.from_iterable(all_groups)):
@@ -182,7 +185,8 @@ class GroupIterator:
 
                 values = ValueIterator()
                 self.key = values.key = key
-                if values_left >= 0:  # The whole group fits in the current step.
+                if values_left >= 0:
+                    # The whole group fits in the current step.
                     values.source = source
                     if skips_validation:
                         yield call(key, values)
@@ -221,7 +225,8 @@ class GroupIterator:
             else:
                 lists = (values_list(batch.column(1)) for batch in streamed)
             yield [(last_key, timed_as_input(lists), _STREAMED)]
-            deque(streamed, 0)  # Skips the rows that the function has not read.
+            # Skips the rows that the function has not read.
+            deque(streamed, 0)
             rows = self._rest
 
     def _rows_of_group(self, rows: pa.RecordBatch, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -270,7 +275,8 @@ def sorted_values(key: object, values: list[Any], is_native: bool = False) -> li
     if is_native or has_native_order(values):
         try:
             return sorted(values)
-        except TypeError:  # Values of different types, such as None and numbers.
+        except TypeError:
+            # Values of different types, such as None and numbers.
             pass
     order = sort_order(value_sort_keys(key, values, Zones()))
     return list(map(values.__getitem__, order.tolist()))

@@ -34,8 +34,11 @@ from jobrunner.support.system.imports import pc
 
 WORD_BYTES = 8  # Longest string, in bytes, that fits in one integer.
 
-_CHUNK_ROWS = 1 << 14  # Strings are converted in chunks that fit in the CPU cache.
-_ONES = np.uint64(0x0101010101010101)  # Multiplying a word by this adds up its 8 bytes in the top byte.
+# Strings are converted in chunks that fit in the CPU cache.
+_CHUNK_ROWS = 1 << 14
+
+# Multiplying a word by this adds up its 8 bytes in the top byte.
+_ONES = np.uint64(0x0101010101010101)
 
 
 def common_first_byte(column: pa.Array) -> bytes:
@@ -114,8 +117,11 @@ def add_prefix(column: pa.Array, prefix: bytes) -> pa.Array:
     return pc.binary_join_element_wise(binary_scalar(prefix), column, binary_scalar(b""))
 
 
-_LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach this size.
-_HASHED_ROWS_MAX = 8_000  # Up to this size, Arrow's hash table is faster than converting to integers.
+# Pending long strings are grouped once they reach this size.
+_LONG_BYTES_MAX = 1 << 23
+
+# Up to this size, Arrow's hash table is faster than converting to integers.
+_HASHED_ROWS_MAX = 8_000
 
 
 def count_rows(keys: pa.Array) -> pa.RecordBatch:
@@ -163,14 +169,16 @@ class TextCounter:
         raw, offsets = binary_contents(strings)
         sizes = np.diff(offsets)
         are_mostly_long = np.count_nonzero(sizes > skip + WORD_BYTES) * 2 > len(sizes)
-        if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
+        # Integers cannot represent zero bytes.
+        if are_mostly_long or not raw.all():
             return False
         self._empty_strings += int(np.count_nonzero(sizes == skip))
         long_indices = strings_to_words(raw, offsets, self._reserve(len(sizes)), skip)
         if len(long_indices):
             long_strings = strings.take(number_column(long_indices))
             if skip:
-                long_strings = without_tags(long_strings)  # Drop the first byte of each.
+                # Drop the first byte of each.
+                long_strings = without_tags(long_strings)
             self._add_long(long_strings)
         return True
 

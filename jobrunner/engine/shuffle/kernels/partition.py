@@ -39,7 +39,9 @@ _MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 _GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)  # Keeps the low i bytes.
 _NAN = np.uint64(0x7FF8000000000000)
-_LONG_ROW_BYTES = 256  # Longer rows are hashed individually, because every 8 bytes would cost a vectorized pass.
+
+# Longer rows are hashed individually, because every 8 bytes would cost a vectorized pass.
+_LONG_ROW_BYTES = 256
 
 
 def mix(x: Words) -> Words:
@@ -60,7 +62,8 @@ def hash_column(column: pa.Array) -> Words:
     starts, lengths, padded, words = row_words(column)
     hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _GAMMA)
     offset = 0
-    while offset < lengths.min() <= _LONG_ROW_BYTES:  # Every row still has bytes at this offset.
+    # Every row still has bytes at this offset.
+    while offset < lengths.min() <= _LONG_ROW_BYTES:
         word = words[starts + offset] & _MASK[np.minimum(lengths - offset, 8)]
         hashes = mix((hashes ^ word) * _GAMMA)
         offset += 8
@@ -260,10 +263,18 @@ def _hash_values(values: pa.Array) -> Words:
 _SAMPLE_MIN = 512
 _SAMPLE_MAX = 4096
 _TRACKED_KEYS_MAX = 1024
-_TRACKED_BYTES_MAX = 2 << 20  # The size limit of a sample, and of the most frequent keys so far.
-_PENDING_ROWS_MAX = 32_768  # Pending samples are aggregated once they reach either limit.
+
+# The size limit of a sample, and of the most frequent keys so far.
+_TRACKED_BYTES_MAX = 2 << 20
+
+# Pending samples are aggregated once they reach either limit.
+_PENDING_ROWS_MAX = 32_768
+
 _PENDING_BYTES_MAX = 1 << 20
-_RARE_DIVISOR = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
+
+# Keys with less than a thousandth of the rows are too rare to estimate from a sample.
+_RARE_DIVISOR = 1_000
+
 _SHOWN_CHARS = 64
 
 
@@ -346,7 +357,8 @@ def _sample_rows(rows: int, size: int) -> Integers:
 def _label(key: object) -> str:
     try:
         text = repr(key)
-    except ValueError:  # Python refuses to print an int with thousands of digits.
+    except ValueError:
+        # Python refuses to print an int with thousands of digits.
         text = f"<{type(key).__name__} #{zlib.crc32(encode_key(key)):08x}>"
     if len(text) <= _SHOWN_CHARS:
         return text

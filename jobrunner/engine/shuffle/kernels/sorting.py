@@ -21,13 +21,24 @@ from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.system.imports import pc
 
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
-_ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.
-_ARROW_SORT_ROWS_MAX = 2_000  # Up to this size, Arrow sorts whole keys faster than one round of words.
+
+# After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.
+_ROUNDS_MAX = 12
+
+# Up to this size, Arrow sorts whole keys faster than one round of words.
+_ARROW_SORT_ROWS_MAX = 2_000
+
 _REPEAT_CHECK_ROWS_MIN = 1 << 12  # Minimum size at which to check for repeated keys.
-_SPARSE_RATIO = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
+
+# If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
+_SPARSE_RATIO = 8
+
 _SAMPLE_ROWS_MIN, _SAMPLE_ROWS_MAX = 256, 2_048  # Sample size for detecting repeated keys.
 _PREFIX_SAMPLE_ROWS = 8  # Sample size for the initial estimate of the common prefix.
-_GATHER_ROWS = 16_384  # Rows are copied in chunks that fit in the CPU cache.
+
+# Rows are copied in chunks that fit in the CPU cache.
+_GATHER_ROWS = 16_384
+
 _GATHER_BYTES = 1 << 20
 
 
@@ -250,7 +261,8 @@ def cut_positions(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, com
     for bit in reversed(range(len(order).bit_length())):
         candidates = np.minimum(counts + (1 << bit), len(order))
         rows, positions = np.unique(order[candidates - 1], return_inverse=True)
-        heads = pc.binary_slice(keys.take(number_column(rows)), 0, length_max)  # Truncate long keys before copying.
+        # Truncate long keys before copying.
+        heads = pc.binary_slice(keys.take(number_column(rows)), 0, length_max)
         is_before = numbers_of(pc.less(heads.take(number_column(positions)), column))
         counts = np.where(is_before, candidates, counts)
     return counts

@@ -92,7 +92,8 @@ class CountedKeys:
             yield from self._take_if_full()
         else:
             encoded = column_keys(keys)
-            yield with_first_originals(count_rows(encoded.encoded), encoded)  # Adds each key as it was emitted.
+            # Adds each key as it was emitted.
+            yield with_first_originals(count_rows(encoded.encoded), encoded)
 
     def add_encoded(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
         """Count a non-empty encoded column. Yields rows when the counter is full."""
@@ -137,7 +138,8 @@ def _encode_natively(column: pa.Array) -> pa.Array | None:
     if tag:
         return add_prefix(raw, tag)
     if pa.types.is_null(column.type):
-        return fixed_width(np.full((len(column), 1), 1, np.uint8))  # None is encoded as the byte 1.
+        # None is encoded as the byte 1.
+        return fixed_width(np.full((len(column), 1), 1, np.uint8))
     if column.null_count == 0 and pa.types.is_integer(column.type) and column.type != pa.uint64():
         return encode_ints(numbers_of(column.cast(pa.int64())))
     return None

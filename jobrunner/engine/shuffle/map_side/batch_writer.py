@@ -28,8 +28,12 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
 # A batch of one *unit* has the plan's `batch_rows_max` rows or `batch_bytes` bytes, whichever is reached first.
-_JOINED_UNITS = 4  # Batches smaller than one unit are joined up to this size.
-_BATCH_UNITS_MAX = 8  # Larger batches are cut.
+# Batches smaller than one unit are joined up to this size.
+_JOINED_UNITS = 4
+
+# Larger batches are cut.
+_BATCH_UNITS_MAX = 8
+
 _COLUMN_BYTES = 512  # The memory of the objects that describe a buffered column.
 
 _SizedBatch = tuple[pa.RecordBatch, int]  # A batch and the size of its values in bytes.

@@ -34,9 +34,14 @@ from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import STAGE_PATTERN, AttemptId, StageName, Token, parse_job_id
 
 _STAGE = re.compile(STAGE_PATTERN)
-_READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
+
+# Larger partitions are sent with sendfile.
+_READ_BYTES_MAX = 1 << 18
+
 _DRAIN_POLL_S = 0.001
-_PRELOADED_BYTES_MAX = 1 << 20  # Up to this total, small blocks are read together with their index.
+
+# Up to this total, small blocks are read together with their index.
+_PRELOADED_BYTES_MAX = 1 << 20
 
 _decoder = msgspec.msgpack.Decoder(BlocksRequest)
 
@@ -65,7 +70,8 @@ def blocks_handler(
 
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = size
-        with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
+        # The reducer has received everything, or was killed.
+        with contextlib.suppress(ConnectionError):
             await response.prepare(request)
             await _send(request, response, parts)
             on_sent(size)
@@ -127,7 +133,8 @@ async def _send(request: web.Request, response: web.StreamResponse, parts: list[
     if transport is None:
         raise ConnectionResetError("the reducer hung up")
     read_bytes_max = None
-    if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
+    # sendfile cannot encrypt.
+    if transport.get_extra_info("sslcontext") is None:
         read_bytes_max = _READ_BYTES_MAX
     chunks = _chunks(parts, read_bytes_max=read_bytes_max)
     while chunk := await in_thread(next, chunks, b""):

@@ -63,19 +63,31 @@ from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.kernels.sorting import sort_rows
 
 CHUNK = 4_000  # Pairs per chunk, sized to fit in the CPU cache.
-ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
+
+# Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
+ROWS_MAX = 500_000
+
 _INT64_END = 1 << 63
-_CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
-_CHUNK_BYTES_MIN = 1 << 20  # The objects of a chunk may take this much memory, however small the buffer is.
+
+# Estimated size of a dict entry and of the objects in a small key.
+_CACHE_ENTRY_BYTES = 256
+
+# The objects of a chunk may take this much memory, however small the buffer is.
+_CHUNK_BYTES_MIN = 1 << 20
+
 _LONG_STEP_PAIRS = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
 _SEQUENCE_BYTES: dict[type, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
-_HASH_TABLE_BYTES = 216  # Estimated size of a set, a dict or an instance, without the items.
+
+# Estimated size of a set, a dict or an instance, without the items.
+_HASH_TABLE_BYTES = 216
 
 _PAIR_TYPES = {tuple, list}
 _SMALL_TYPES = IMMUTABLE - {str, bytes}
-_NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}  # DECODABLE key types are restored exactly by decoding.
+
+# DECODABLE key types are restored exactly by decoding.
+_NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}
 
 
 def chunks(items: Iterable[object]) -> Iterator[list[object]]:
@@ -114,7 +126,8 @@ def counted_keys(items: list[Any]) -> list[Any]:
     RefilledList if user code has yielded the same list again.
     """
     types = set(map(type, items))
-    unit_count = 1  # An identity test excludes True and 1.0.
+    # An identity test excludes True and 1.0.
+    unit_count = 1
     if not any(issubclass(cls, tuple | list) for cls in types):
         return items
     if types == {tuple}:
@@ -144,7 +157,8 @@ def unzip(pairs: list[Any]) -> tuple[list[object], list[object]]:
     check_no_reused_lists(pairs, types)
     if types <= _PAIR_TYPES:
         try:
-            return [key for key, _ in pairs], list(map(itemgetter(1), pairs))  # Unpacking checks the length.
+            # Unpacking checks the length.
+            return [key for key, _ in pairs], list(map(itemgetter(1), pairs))
         except ValueError:
             pass
     return [key for key, _ in map(_checked_pair, pairs)], [pair[1] for pair in pairs]
@@ -166,7 +180,8 @@ def partial_column(
     if not isinstance(reducer, Sum | Mean | Std):
         return value_column(values, kind)
     try:
-        numbers = np.array(array("q", values))  # Treats bools as ints, as sum() does.
+        # Treats bools as ints, as sum() does.
+        numbers = np.array(array("q", values))
     except (TypeError, OverflowError):
         if countOf(map(type, values), float) < len(values):
             return value_column(list(map(reducer._start, keys, values)))  # Turns each value into a partial result.
@@ -188,7 +203,8 @@ def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.A
 
 def _read_counts(pairs: Iterator[Any], shared_value: int, keys: list[str]) -> Iterator[Any] | None:
     """Append the keys of leading (str, `shared_value`) pairs to `keys`. Return the remaining pairs, if any."""
-    type_ = type  # Locals are faster than built-ins.
+    # Locals are faster than built-ins.
+    type_ = type
     tuple_ = tuple
     str_ = str
     for pair in pairs:
@@ -460,7 +476,8 @@ class GroupBuffer:
         while count < CHUNK and not self.is_full:
             requested = min(self.rows + count + 1, _LONG_STEP_PAIRS)
             taken = self._read_step(islice(source, requested))
-            self._bytes += 8 * taken  # A list stores one pointer per value.
+            # A list stores one pointer per value.
+            self._bytes += 8 * taken
             count += taken
             if taken < requested:
                 break
@@ -507,7 +524,8 @@ class GroupBuffer:
 
         `targets` is the result of the call to `_read` that has added the keys.
         """
-        merged: dict[int, list[object]] = {}  # The list to move to, by the id of the list that has the value.
+        # The list to move to, by the id of the list that has the value.
+        merged: dict[int, list[object]] = {}
         for key, encoded in zip(new_keys, encode_keys(new_keys).to_pylist(), strict=True):
             if encoded in self._nan_groups:
                 first = self._nan_groups[encoded]
@@ -554,7 +572,8 @@ class GroupBuffer:
                 else:
                     key, value = _checked_pair(pair)
                 values = groups[key]
-            except (TypeError, ValueError):  # Not a pair, or a key that cannot be hashed or compared.
+            except (TypeError, ValueError):
+                # Not a pair, or a key that cannot be hashed or compared.
                 key, _ = _checked_pair(pair)
                 values = self._group_by_normal_form(key)
             targets.append(values)
@@ -651,8 +670,10 @@ def _measure_keys(keys: list[object]) -> tuple[int, bool]:
     """
     size = _GROUP_BYTES * len(keys)
     may_hold_nan = False
-    for items, types in levels(keys):  # The keys, then the items of tuple keys, and so on.
-        if not types <= KEY_TYPES:  # Other types need validation.
+    # The keys, then the items of tuple keys, and so on.
+    for items, types in levels(keys):
+        # Other types need validation.
+        if not types <= KEY_TYPES:
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
         size += _OBJECT_BYTES * len(items)
         if not types <= _SMALL_TYPES:

@@ -36,8 +36,11 @@ from jobrunner.support.errors import TaskError
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
-_EVALUATION_ROWS = 100_000  # After this many rows, a combine function is bypassed unless it has halved their number.
-_SINGLE_VALUE_KEYS_MAX = 10_000  # If more keys than this have only one value, those keys bypass the combine function.
+# After this many rows, a combine function is bypassed unless it has halved their number.
+_EVALUATION_ROWS = 100_000
+
+# If more keys than this have only one value, those keys bypass the combine function.
+_SINGLE_VALUE_KEYS_MAX = 10_000
 
 
 def combiner_for(

@@ -256,7 +256,8 @@ class MapOutputWriter:
                 self._pending = []
                 self._pending_bytes = 0
                 self._add_pending(folded)
-            if self._pending_bytes >= self._half_buffer // 2:  # Folding did not help enough.
+            if self._pending_bytes >= self._half_buffer // 2:
+                # Folding did not help enough.
                 self._spill()
 
     def _add_pending(self, rows: pa.RecordBatch) -> None:

@@ -11,7 +11,8 @@ from jobrunner.protocol.rpc.tls import Certificates, client_context
 if TYPE_CHECKING:
     import http.client
 
-IDLE_MAX = 64  # Per slot. If all workers have n slots, each block server has up to about 64 * n idle connections.
+# Per slot. If all workers have n slots, each block server has up to about 64 * n idle connections.
+IDLE_MAX = 64
 
 
 class BlockServerAddress(msgspec.Struct, frozen=True):
@@ -20,7 +21,8 @@ class BlockServerAddress(msgspec.Struct, frozen=True):
 
     def connect(self, *, timeout_s: float) -> "http.client.HTTPConnection":
         """Open a new connection. Raises OSError."""
-        import http.client  # Slow to import, and needed only with more than one worker.
+        # Slow to import, and needed only with more than one worker.
+        import http.client
 
         host, _, port = self.address.rpartition(":")
         host = host.strip("[]")

@@ -58,7 +58,9 @@ if TYPE_CHECKING:
     import http.client
 
 _RANGE_BYTES_MAX = 8 << 20  # The size limit of one request to a checkpoint.
-_COPIED_BYTES_MAX = 1 << 20  # Larger local blocks stay in their file until they are needed.
+
+# Larger local blocks stay in their file until they are needed.
+_COPIED_BYTES_MAX = 1 << 20
 
 MapRuns = dict[int, BytesRun | FileRun]  # The non-empty blocks of one map, by partition.
 
@@ -109,7 +111,8 @@ class BlockCopy(msgspec.Struct, frozen=True):
     read_at: ReadAt
 
 
-OpenCopy = Callable[[Token], BlockCopy]  # Opens an attempt's block file in the checkpoint. See `CheckpointBlocks`.
+# Opens an attempt's block file in the checkpoint. See `CheckpointBlocks`.
+OpenCopy = Callable[[Token], BlockCopy]
 
 
 class _MemoryBudget:
@@ -329,9 +332,14 @@ def local_runs(path: Path | str, partitions: range, digest: int, budget: _Memory
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
-_UNRESPONSIVE_S = 0.5  # After this long without data from a worker, a reducer asks whether the outputs have moved.
+
+# After this long without data from a worker, a reducer asks whether the outputs have moved.
+_UNRESPONSIVE_S = 0.5
+
 _CONNECT_FRACTION = 0.4  # The connect timeout, as a fraction of shuffle.fetch_timeout_ms.
-_MISMATCHES_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
+
+# Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
+_MISMATCHES_MAX = 2
 
 
 def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
@@ -415,7 +423,8 @@ class _WorkerFetcher:
 
     def fetch(self) -> None:
         """Record the runs of each map, or the reason that its output is lost."""
-        import http.client  # Slow to import, and needed only with more than one worker.
+        # Slow to import, and needed only with more than one worker.
+        import http.client
 
         tries = 0
         reason = ""
@@ -476,7 +485,8 @@ class _WorkerFetcher:
                     self._read_map_output(response, number)
             finally:
                 self._close_spill()
-            if response.isclosed() and not response.will_close:  # All of the response has been read.
+            if response.isclosed() and not response.will_close:
+                # All of the response has been read.
                 cleanup.pop_all()
                 idle_connections.put(self._peer, connection)
 
@@ -567,7 +577,8 @@ class _WorkerFetcher:
             small = _read(response, length)
             return BytesRun(small, self._address, schemas=self._schemas), crc32(small)
         checksum = 0
-        data = memoryview(pa.allocate_buffer(length))  # A bytearray would be zero-filled first.
+        # A bytearray would be zero-filled first.
+        data = memoryview(pa.allocate_buffer(length))
         for start in range(0, length, CHUNK_BYTES):
             chunk = data[start : start + CHUNK_BYTES]
             _read_into(response, chunk)

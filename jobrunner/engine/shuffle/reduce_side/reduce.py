@@ -111,7 +111,8 @@ def _rows_that_fit(runs: Sequence[SortedRun], limits: ShufflePlan) -> pa.RecordB
     for batch in chain.from_iterable(run.batches() for run in runs):
         batches.append(batch)
         size += rows_bytes(batch)
-        if size > limits.buffer_bytes // 2:  # Concatenating the batches doubles memory use.
+        # Concatenating the batches doubles memory use.
+        if size > limits.buffer_bytes // 2:
             return None
     if not batches:
         return None

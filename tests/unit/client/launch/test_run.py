@@ -191,7 +191,8 @@ def test_interrupt_after_commit_waits_for_cleanup_and_reports_commit(
     monkeypatch.setattr(JobHandle, "ended", interrupted_once)
     with pytest.raises(KeyboardInterrupt, match=r"too late: job j-.* is committed, its output is .*/out") as raised:
         run(preforked, built, on_status=lambda _: None)
-    assert not hasattr(raised.value, "__notes__")  # There is nothing to resume.
+    # There is nothing to resume.
+    assert not hasattr(raised.value, "__notes__")
     assert asked == [0, 0] and preforked.cluster.stopped == 1
 
 
@@ -211,7 +212,8 @@ def test_job_run_returns_result_or_raises(masters: FakeMasters, preforked: FakeP
 def test_invalid_run_leaves_nothing_behind(masters: FakeMasters, preforked: FakePreforked, tmp_path: Path) -> None:
     """Validation comes first, and the preforked processes are discarded."""
     (tmp_path / "in.txt").write_text("a\n")
-    (tmp_path / "logs.zip").write_bytes(b"PK")  # Reading it as text would yield garbage with exit status 0.
+    # Reading it as text would yield garbage with exit status 0.
+    (tmp_path / "logs.zip").write_bytes(b"PK")
     (tmp_path / "foreign").mkdir()
     (tmp_path / "foreign" / "caf\udce9.txt").write_text("a\n")  # A Latin-1 file name.
 

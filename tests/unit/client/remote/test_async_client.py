@@ -71,7 +71,8 @@ def test_body_is_cancelled_when_lock_is_in_doubt(masters: FakeMasters) -> None:
                 masters.silent = True
                 await asyncio.sleep(60)
                 reached.append("the end of the body")
-        assert time.monotonic() - started < 30  # Waited for neither the rest of the body nor the masters.
+        # Waited for neither the rest of the body nor the masters.
+        assert time.monotonic() - started < 30
         task = asyncio.current_task()
         assert task is not None and not task.cancelling()
         masters.silent = False
@@ -141,7 +142,8 @@ def test_external_cancellation_propagates(masters: FakeMasters) -> None:
                 await asyncio.sleep(60)
 
         task = asyncio.create_task(hold())
-        await held.wait()  # The masters grant the lock before the client knows it.
+        # The masters grant the lock before the client knows it.
+        await held.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

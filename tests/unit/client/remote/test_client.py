@@ -82,7 +82,8 @@ def test_tiny_job_is_submitted_in_one_request(masters: FakeMasters, text: Path, 
     """Each request costs a round trip, and each separate blob a round of replication."""
     with client_over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
-    call, job = masters.received  # The fake forwards the job to itself.
+    # The fake forwards the job to itself.
+    call, job = masters.received
     assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
 
 
@@ -205,7 +206,8 @@ def test_output_of_running_job_is_rejected_immediately(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
     masters.jobs[JOB] = status_of(JobState.RUNNING, job=JOB)
-    for holder in (JOB, ""):  # "" means that a client holds the lock.
+    # "" means that a client holds the lock.
+    for holder in (JOB, ""):
         masters.fail_submit = OutputBusy("busy", job=holder)
         with pytest.raises(OutputBusy):
             client.submit(WORDCOUNT, input=text, output=tmp_path / "out")

@@ -171,7 +171,8 @@ def interrupted_at(step: int) -> Iterator[None]:
         if event in ("call", "c_return") and next(steps) == step:
             raise KeyboardInterrupt
 
-    with gc_paused():  # A finalizer would swallow the exception.
+    # A finalizer would swallow the exception.
+    with gc_paused():
         sys.setprofile(interrupt)
         try:
             yield

@@ -59,4 +59,5 @@ def test_session_end_loses_lease_immediately(lease: Lease) -> None:
 
 
 def test_lease_outlasts_lost_keepalives(lease: Lease) -> None:
-    assert lease.keepalive_s * 3 < 9.0  # Two keepalives may be lost.
+    # Two keepalives may be lost.
+    assert lease.keepalive_s * 3 < 9.0

@@ -57,7 +57,8 @@ def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
             words = built.plan.sources[built.plan.inputs[file_range.file].source]
             records = record_lists(words, built.plan.inputs, [file_range], {})
             pairs.append([pair for some in records for record in some for pair in function(record)])
-    assert len(built.plan.splits) == 2  # Small files share a split only if they share a map function.
+    # Small files share a split only if they share a map function.
+    assert len(built.plan.splits) == 2
     assert pairs == [[("u1", "0")], [("u1", "1")], [("u1", "2")], [("u1", "Ada")]]
 
 

@@ -56,7 +56,8 @@ def test_each_split_and_the_whole_listing_are_restored_from_uploaded_blobs(tmp_p
         plan.split(0)
     whole = with_whole_listing(plan, uploaded[plan.listing.whole])
     assert (whole.inputs, whole.splits) == (built.plan.inputs, built.plan.splits)
-    assert plan.path_files == whole.path_files == (built.plan.inputs[1],)  # File 0 is empty.
+    # File 0 is empty.
+    assert plan.path_files == whole.path_files == (built.plan.inputs[1],)
 
 
 def test_missing_and_damaged_records_are_refused(tmp_path: Path) -> None:

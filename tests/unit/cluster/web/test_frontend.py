@@ -109,7 +109,8 @@ def test_cookie_does_not_outlive_token() -> None:
             given = {"token": token(expires_s=int(NOW) + 100)}
             cookie = (await visitor.ask("POST", "/login", given, Origin="https://jobs.example.com"))[2]
             assert cookie["__Host-jobrunner-251c504d"]["max-age"] == "100"
-            assert cookie["__Host-jobrunner-251c504d"]["secure"]  # A proxy terminates TLS.
+            # A proxy terminates TLS.
+            assert cookie["__Host-jobrunner-251c504d"]["secure"]
             assert (await visitor.ask("POST", "/login", {"token": SECRET}))[1]["role"] == "operate"
             for wrong in ({"token": "x"}, {"ticket": "x"}, {}, {"token": token(GrantKind.COOKIE)}):
                 assert (await visitor.ask("POST", "/login", wrong))[0] == 403, wrong

@@ -128,7 +128,8 @@ def test_disk_full_error_names_file() -> None:
     writer.write(b"x")
     with pytest.raises(OSError, match=r"No space left on device: '/data/out/part-00000.txt'") as caught:
         writer.flush()
-    assert caught.value.__traceback__ is not None  # The frames still reference the buffer during handling.
+    # The frames still reference the buffer during handling.
+    assert caught.value.__traceback__ is not None
     writer.abandon()
 
 

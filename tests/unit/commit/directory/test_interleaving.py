@@ -99,7 +99,8 @@ class Job:
             if event is not None:
                 self.state = next_phase(self.state, event)
             if kind is TaskKind.SETUP and self.state in ENDED_PHASES:
-                self.commit().clean_up()  # As an agent does on learning that the job is gone.
+                # As an agent does on learning that the job is gone.
+                self.commit().clean_up()
 
     def _event(self, kind: TaskKind, actor: Actor) -> JobEvent | None:
         if kind is TaskKind.SETUP:
@@ -182,7 +183,8 @@ class World:
             )
             return
 
-        number = next(number for number in (1, 2, 3) if seen == output_of(number))  # A mixed output matches none.
+        # A mixed output matches none.
+        number = next(number for number in (1, 2, 3) if seen == output_of(number))
         assert number >= self.newest, f"output {number} reappeared after output {self.newest}"
         self.newest = number
 

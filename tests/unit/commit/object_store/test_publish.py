@@ -133,7 +133,8 @@ def test_probe_detects_non_atomic_conditional_write() -> None:
         def create(self, path: str, data: bytes) -> bool:
             is_absent = self.head(path) is None
             if path.endswith(".lock"):
-                together.wait()  # Both have checked the condition.
+                # Both have checked the condition.
+                together.wait()
             if is_absent:
                 self.put(path, data)
             return is_absent

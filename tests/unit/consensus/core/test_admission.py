@@ -14,7 +14,8 @@ SAW_ANOTHER = PeerStatus(seen_at_bootstrap="d0")
 @pytest.mark.parametrize(
     ("said", "others", "patient", "admission"),
     [
-        ([], 0, True, Admission.BOOTSTRAP),  # A single member starts immediately.
+        # A single member starts immediately.
+        ([], 0, True, Admission.BOOTSTRAP),
         ([NEW], 2, True, Admission.WAIT),
         ([NEW], 2, False, Admission.WAIT),  # In a group of three, both peers must respond.
         ([NEW, NEW], 2, True, Admission.BOOTSTRAP),
@@ -22,7 +23,8 @@ SAW_ANOTHER = PeerStatus(seen_at_bootstrap="d0")
         ([SAW_ME, SAW_ME], 2, True, Admission.BOOTSTRAP),
         ([REMEMBERS], 2, True, Admission.JOIN),
         ([NEW, REMEMBERS], 2, True, Admission.JOIN),
-        ([NEW, SAW_ANOTHER], 2, True, Admission.JOIN),  # The requester has lost its disk since.
+        # The requester has lost its disk since.
+        ([NEW, SAW_ANOTHER], 2, True, Admission.JOIN),
         ([NEW, NEW, NEW], 4, True, Admission.WAIT),
         ([NEW, NEW, NEW], 4, False, Admission.BOOTSTRAP),
         ([NEW, NEW], 4, False, Admission.WAIT),

@@ -138,7 +138,8 @@ def test_inflight_window_is_bounded_in_bytes() -> None:
     for _ in range(50):
         engine.propose(b"x" * 500)
     group.pump(M1)
-    assert len(group.sent(Append, M2)) == 4  # One entry each; a fifth would start above the limit.
+    # One entry each; a fifth would start above the limit.
+    assert len(group.sent(Append, M2)) == 4
     group.stabilize()
     assert group.engines[M2].log.last_index == engine.log.last_index
 

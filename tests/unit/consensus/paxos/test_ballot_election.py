@@ -11,7 +11,9 @@ from tests.support.consensus.group import SETTINGS
 from tests.support.consensus.paxos_group import M1, M2, M3, M4, M5, PaxosGroup, star, without
 
 HEARTBEAT_MS, ELECTION_MS = SETTINGS.heartbeat_ms, SETTINGS.election_ms
-OFFER_MS = (HANDOVER_TIMEOUTS + 1) * ELECTION_MS  # A leader makes an offer within this time.
+
+# A leader makes an offer within this time.
+OFFER_MS = (HANDOVER_TIMEOUTS + 1) * ELECTION_MS
 
 
 @pytest.mark.parametrize(("preferred", "expected"), [((), M1), ((3, 2), M3), ((9, 2), M2)])

@@ -106,7 +106,8 @@ def test_inline_syncs_back_off_on_slow_disk(tmp_path: Path) -> None:
         assert rig.save() and rig.save()
         rig.sync_s = SLOW_SYNC_S
         assert rig.save()
-        await rig.save_there()  # One slow sync sends one save to the thread.
+        # One slow sync sends one save to the thread.
+        await rig.save_there()
         assert rig.save()
 
     play(tmp_path, body)

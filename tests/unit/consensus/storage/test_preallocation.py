@@ -75,7 +75,8 @@ def test_reopen_after_kill_keeps_records_and_truncates_preallocation(disk: Disk)
 @pytest.mark.parametrize("size", [10, 480, 1_100])
 def test_record_with_unwritten_sectors_is_torn(disk: Disk, size: int) -> None:
     """Any sector of an unsynced write may be missing from the disk. All earlier data was synced."""
-    for before in range(2, 9):  # Vary the frame head's position within and across sectors.
+    # Vary the frame head's position within and across sectors.
+    for before in range(2, 9):
         begin = len(killed(disk, save(data(before, text=b"y" * 37))).rstrip(b"\0"))
         content = killed(disk, save(data(before + 1, text=b"x" * size)))
         end = len(content.rstrip(b"\0"))
@@ -98,7 +99,8 @@ def test_bit_flip_is_corruption_in_records_but_harmless_in_preallocation(disk: D
         damaged = bytearray(content)
         damaged[offset] ^= 4
         disk.put(disk.path(1), bytes(damaged))
-        if offset < end or offset < end // SECTOR * SECTOR + SECTOR:  # The last sector counts as part of the record.
+        # The last sector counts as part of the record.
+        if offset < end or offset < end // SECTOR * SECTOR + SECTOR:
             with pytest.raises(CorruptData) as error:
                 disk.open(NARROW)
             assert error.value.fields["offset"] <= offset
@@ -127,7 +129,8 @@ def test_full_disk_fails_write_once_preallocation_is_used_up(free: int) -> None:
     simulated.bytes_free = None
     store = disk.open()
     assert contents(store)[:11] == [contents(store)[0], data(2), *(data(n, text=b"x" * 7_000) for n in range(3, 12))]
-    assert store.log.last_index in (11, 12)  # The record may have fit without its preallocation.
+    # The record may have fit without its preallocation.
+    assert store.log.last_index in (11, 12)
 
     store.write(save(data(store.log.last_index + 1)))
     store.sync()

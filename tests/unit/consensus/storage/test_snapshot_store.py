@@ -66,7 +66,8 @@ def test_large_snapshot_is_read_once_at_startup(tmp_path: Path) -> None:
     assert found is not None
     next(tmp_path.glob("*.snapshot")).write_bytes(b"")
     assert found.data() == large.data
-    with pytest.raises(CorruptData):  # The cached copy is released after the first use.
+    # The cached copy is released after the first use.
+    with pytest.raises(CorruptData):
         found.data()
 
 

@@ -377,7 +377,8 @@ def test_open_rewrites_record_dropped_by_failed_sync() -> None:
     with pytest.raises(StorageFailed):
         store.sync()
     simulated.kill()
-    with pytest.raises(StorageFailed):  # The disk is still failing, so the rewrite is dropped too.
+    # The disk is still failing, so the rewrite is dropped too.
+    with pytest.raises(StorageFailed):
         disk.open()
     simulated.fail_syncs = False
     simulated.kill()

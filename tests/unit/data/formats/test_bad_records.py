@@ -129,7 +129,8 @@ def test_row_with_stray_quote_is_skipped(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b'id,name\n1,"a"b\n2,"c\nd"\n',  # The multiline field could be part of row 1.
+        # The multiline field could be part of row 1.
+        b'id,name\n1,"a"b\n2,"c\nd"\n',
         b'id,name\n1,"a\n2,b\n3,c\n',
     ],
 )

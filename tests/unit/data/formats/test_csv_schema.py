@@ -59,7 +59,8 @@ def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobrunner.data.formats.textual.lines.HEAD_BYTES", 100)
 
 
-@pytest.mark.parametrize("escape", ["", "\\"])  # Python parses text with escapes, and Arrow the rest.
+# Python parses text with escapes, and Arrow the rest.
+@pytest.mark.parametrize("escape", ["", "\\"])
 def test_inferred_types_and_nulls(tmp_path: Path, escape: str) -> None:
     text = 'n,x,ok,day,at,zip,s\n1,1,true,2026-01-02,2026-01-02T03:00:00Z,007,\\\\\n,"2.5",NA,,NA,NA,\n'
     first, second = typed(Csv(null_values=["NA"], escape=escape), write(tmp_path / "a.csv", text))

@@ -192,7 +192,8 @@ def test_swallowed_read_error_fails_attempt_as_storage_error(path: Path, monkeyp
     monkeypatch.setattr(inputs, "open_input", lambda url: Broken())
     with pytest.raises(OSError, match=str(path)) as caught:
         read(Reads(forgiving), path)
-    assert "forgiving" not in [entry.name for entry in caught.traceback]  # That frame would make it a user error.
+    # That frame would make it a user error.
+    assert "forgiving" not in [entry.name for entry in caught.traceback]
 
 
 def test_swallowed_decompression_error_is_raised(tmp_path: Path) -> None:

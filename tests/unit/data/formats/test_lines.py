@@ -57,7 +57,8 @@ def expected(data: bytes) -> list[bytes]:
 def test_ranges_covering_file_yield_each_line_exactly_once(parts: list[bytes], cuts: list[int], block: int) -> None:
     """A line that spans a boundary must not be lost, duplicated or cut in two."""
     data = b"".join(parts)
-    assume(not data.startswith(b"\xff" * 4))  # That is the start of an Arrow stream.
+    # That is the start of an Arrow stream.
+    assume(not data.startswith(b"\xff" * 4))
     with TemporaryDirectory() as directory, patch("jobrunner.data.formats.textual.lines.BLOCK_BYTES", block):
         path = Path(directory, "x")
         path.write_bytes(data)

@@ -99,7 +99,8 @@ def in_python(operation: Callable[[Any, Any], Any], left: Any, right: Any, kind:
     except ZeroDivisionError:
         return FAILS
     if operation is operator.truediv:
-        return float(exact) or 0 / float(right)  # Zero has a sign.
+        # Zero has a sign.
+        return float(exact) or 0 / float(right)
     if pa.types.is_decimal(kind):
         units = Fraction(abs(exact) * 10**kind.scale)
         return exact if units < 10**38 and units.denominator == 1 else FAILS
@@ -340,7 +341,8 @@ def test_failure_names_row(expression: Expression, column: Any, message: str) ->
     array = column if isinstance(column, pa.Array) else pa.array(column)
     only_first = pa.py_buffer(b"\x01")
     hidden = pa.Array.from_buffers(array.type, len(array), [only_first, *array.buffers()[1:]])
-    computed(expression, hidden)  # The same bytes are harmless under a null.
+    # The same bytes are harmless under a null.
+    computed(expression, hidden)
 
 
 @pytest.mark.parametrize(

@@ -102,7 +102,8 @@ def test_any_expression_skips_directories(tmp_path, format):
     assert (
         kept(tmp_path, (col("n") == 5) | (col("id") == 2), format) == {"parquet": [1, 2], "csv": [0, 1, 2, 3]}[format]
     )
-    assert kept(tmp_path, 10 // col("n") == 2, format) == [0, 1, 2, 3]  # The job reports the division by zero.
+    # The job reports the division by zero.
+    assert kept(tmp_path, 10 // col("n") == 2, format) == [0, 1, 2, 3]
     assert kept(tmp_path, jr.apply(bool, "n", type="bool"), format) == [0, 1, 2, 3]
     narrowed = scan_of(tmp_path, format).narrow(["id"], [col("n") > 0])
     assert (narrowed.files, narrowed.skipped_files) == (2, 2)

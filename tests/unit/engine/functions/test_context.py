@@ -84,7 +84,8 @@ def test_counter_name_of_str_subclass_is_serializable(name: str) -> None:
     ],
 )
 def test_param_is_converted_to_type_of_default(given: Any, default: Any, expected: Any) -> None:
-    job = Job(map=lambda line: [(line, pickle.dumps(param("wanted", default)))])  # No output format can hold a set.
+    # No output format can hold a set.
+    job = Job(map=lambda line: [(line, pickle.dumps(param("wanted", default)))])
     values = [pickle.loads(data) for _, data in run_inline(job, ["a", "b"], params={"wanted": given}, mappers=1)]
     assert [(type(value), value) for value in values] == [(type(expected), expected)] * 2
 

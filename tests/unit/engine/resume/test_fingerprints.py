@@ -345,7 +345,8 @@ def test_reduce_method_counts_for_map_method_only_if_it_may_be_called(project: P
 
 def test_code_that_cannot_be_followed_matches_no_other_run(project: Project) -> None:  # noqa: F811
     project.write("flow.py", METHODS.replace("line[:1]", "__import__(line).__name__"))
-    with pytest.MonkeyPatch.context() as patch:  # Such a job ships every local module that is loaded.
+    # Such a job ships every local module that is loaded.
+    with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
             patch.delitem(sys.modules, name)
         assert changed_by(project, "\nclass", "\n\nclass") == {"the code imports modules by computed names"}

@@ -58,7 +58,8 @@ class Case:
         self.form = chance.choice([self.yields, self.lists, self.splits, self.tables])
         keys, values = chance.choice(KEYS[:4] if self.form == self.tables else KEYS), chance.choice(NUMBERS)
         if self.reduce == Count() and self.form != self.tables:
-            values = [1]  # Any other pair could be a two-field key and is rejected.
+            # Any other pair could be a two-field key and is rejected.
+            values = [1]
         self.lines: list[list[Pairs]] = [
             [[(chance.choice(keys), chance.choice(values)) for _ in range(chance.choice([0, 1, 9]))]
              for _ in range(chance.randint(0, 9))]
@@ -187,7 +188,8 @@ def play(seed: int, home: Path) -> None:
     case = Case(seed, home)
     with ExitStack() as stack:
         small = {"map_side.buffer.ROWS_MAX": 7, "map_side.buffer.CHUNK": 3}
-        if seed % 3:  # Other seeds use the code paths for small inputs.
+        # Other seeds use the code paths for small inputs.
+        if seed % 3:
             small |= {"kernels.key_counts._HASHED_ROWS_MAX": 0, "kernels.sorting._ARROW_SORT_ROWS_MAX": 0}
         for name, value in small.items():
             stack.enter_context(patch(f"jobrunner.engine.shuffle.{name}", value))
@@ -197,7 +199,8 @@ def play(seed: int, home: Path) -> None:
     parts = [part.written.splitlines(keepends=True) for _, part in sorted(case.parts.items())]
     found = [line for part in parts for line in part]
     assert found == expected if case.cuts is not None else sorted(found) == sorted(expected)
-    for part in parts:  # Each part is sorted by key, even with hash partitioning.
+    # Each part is sorted by key, even with hash partitioning.
+    for part in parts:
         left = iter(expected)
         assert all(line in left for line in part)
 

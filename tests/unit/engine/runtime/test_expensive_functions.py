@@ -28,7 +28,8 @@ SQUARES = [(number, number**2) for number in NUMBERS]
 
 
 async def pause(number: int) -> None:
-    for _ in range(number * 7 % 11):  # Later calls often finish first.
+    # Later calls often finish first.
+    for _ in range(number * 7 % 11):
         await asyncio.sleep(0)
 
 
@@ -207,7 +208,8 @@ def test_concurrent_batch_function_may_reuse_an_array(make: Callable[..., object
     @batch
     async def refills(rows: pa.RecordBatch) -> Any:
         array = np.ones(1, np.int64)
-        asyncio.get_running_loop().call_soon(array.fill, -1)  # As the next call would.
+        # As the next call would.
+        asyncio.get_running_loop().call_soon(array.fill, -1)
         return make({"key": array, "value": array})
 
     assert run_inline(Job(map=refills), ["a"]) == [(1, 1)]
@@ -359,7 +361,8 @@ def test_rate_limit_of_a_job_applies_to_its_async_maps() -> None:
         return [pair]
 
     job = Job(steps=[Step(map=lambda number: [(0, 1)], reduce=Sum()), Step(map=keep)], rate_limit=1e-5)
-    assert run_inline(job, NUMBERS) == [(0, len(NUMBERS))]  # A second call would wait for a day.
+    # A second call would wait for a day.
+    assert run_inline(job, NUMBERS) == [(0, len(NUMBERS))]
 
 
 @pytest.mark.parametrize(
@@ -413,7 +416,8 @@ class Model:
 
 @pytest.mark.parametrize("function", [Model, Model()])
 def test_tasks_get_new_objects_with_the_attributes_of_the_slot(function: Any) -> None:
-    for offset in (1, 2):  # Each run is a new slot.
+    # Each run is a new slot.
+    for offset in (1, 2):
         counted: dict[str, int] = {}
         pairs = run_inline(Job(map=function), range(3), mappers=3, params={"offset": offset}, counters=counted)
         assert pairs == [("seen", [10 * number + offset]) for number in range(3)]

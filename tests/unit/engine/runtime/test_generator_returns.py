@@ -26,7 +26,8 @@ def words(line: str) -> Any:
 
 def words_or_none(line: str) -> Any:
     yield from ((word, 1) for word in line.split())
-    return (not line and [("(empty)", 1)]) or None  # Ends with the constant None, which a jump skips.
+    # Ends with the constant None, which a jump skips.
+    return (not line and [("(empty)", 1)]) or None
 
 
 class Words:

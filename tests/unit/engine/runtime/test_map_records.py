@@ -71,4 +71,5 @@ def test_pairs_of_slow_record_report_progress(tmp_path: Path) -> None:
         clock=lambda: 0.0, progress=lambda: told.append(1), split=None, counter_values=dict, scan_hints=ScanHints()
     )
     assert len(list(mapped(tmp_path / "in", slow, task).results())) == 40
-    assert seen[-1] >= 4  # Fast steps double in size: 1, 2, 4, 8, 16 pairs.
+    # Fast steps double in size: 1, 2, 4, 8, 16 pairs.
+    assert seen[-1] >= 4

@@ -140,7 +140,8 @@ class Hosts(FakeCluster):
             del self.held[session][start.token]
             self.report(session, AttemptFailure(task, start.token, cause, "no access", denials=denials))
         elif start.inputs and not job.stages[MAP].complete:
-            pass  # It waits for the map output.
+            # It waits for the map output.
+            pass
         elif start.inputs and (lost := self._unreachable(number, job)):
             del self.held[session][start.token]
             self.propose(LoseOutput(task, lost, LossKind.UNREACHABLE))
@@ -342,7 +343,8 @@ def lose_publisher(**rules: int) -> Hosts:
 
 def test_interrupted_publication_waits_for_access_and_then_commits() -> None:
     cluster = lose_publisher(access_timeout_ms=1_000)
-    cluster.lacks[0] = ["/out"]  # It reboots without the mount.
+    # It reboots without the mount.
+    cluster.lacks[0] = ["/out"]
     cluster.start(0)
     for _ in range(100):
         cluster.step()

@@ -162,7 +162,8 @@ def test_changes_wait_until_shipped_data_is_copied() -> None:
         driver.copying = {C, D}
         with pytest.raises(Unavailable, match="still copying"):
             await changes.promote(D)
-        await changes.remove(D)  # A learner's copies were never counted on.
+        # A learner's copies were never counted on.
+        await changes.remove(D)
         with pytest.raises(Unavailable, match="yet to be copied"):
             await changes.remove(B)
         await changes.remove(C)
@@ -196,7 +197,8 @@ def test_only_unresponsive_voter_is_replaced_and_only_by_caught_up_learner() -> 
     driver.behind = {D}
     assert found() is None
     driver.behind, driver.silent = set(), {B}
-    assert found() is None  # D has a different master id.
+    # D has a different master id.
+    assert found() is None
 
 
 def with_parts(members: MemberList, **changes: Any) -> MemberList:

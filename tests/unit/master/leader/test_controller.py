@@ -305,7 +305,8 @@ def test_failing_setup_does_not_block_other_jobs(cluster: FakeCluster) -> None: 
     """One unwritable output must not stall the whole queue."""
     cluster.register(0)
     jobs = queue_jobs(cluster, 2 * STARTING_JOBS_MAX)
-    for _ in range(2):  # The second consecutive failure starts the backoff.
+    # The second consecutive failure starts the backoff.
+    for _ in range(2):
         cluster.tick()
         cluster.tick()
         for session, start in cluster.running("setup"):
@@ -340,7 +341,9 @@ def test_new_job_is_not_queued_behind_other_job_while_worker_is_idle(cluster: Fa
         cluster.submit(maps=1, reduces=5, job=job_id_from_number(number + 1), output=f"/out{number}")
         cluster.tick()
         cluster.tick(beats=False)
-    for session, start in cluster.running("setup"):  # Both reports arrive between two ticks.
+
+    # Both reports arrive between two ticks.
+    for session, start in cluster.running("setup"):
         cluster.finish(session, start)
     cluster.tick()
     assert [len(cluster.state.assigned.by_session[session]) for session in sessions] == [1, 1]

@@ -141,7 +141,8 @@ def test_exceeding_limit_rejects_whole_transaction(bench: LockHarness) -> None:
     assert "kv_bytes_max" in refused(bench, a, Put("k3", b"v" * 100))
     transact(bench, a, Delete("k0"), Put("k3", b"v" * 100))
     bench.service.limits = type(bench.service.limits)(kv_bytes_max=10)
-    transact(bench, a, Put("k3", b""))  # Shrinking the store is always allowed.
+    # Shrinking the store is always allowed.
+    transact(bench, a, Put("k3", b""))
 
 
 def test_prefix_read_is_paginated_in_key_order(bench: LockHarness) -> None:

@@ -17,7 +17,9 @@ from jobrunner.support.ids import Epoch, SessionId
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 STEP_S = 0.05
-SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}  # Other kinds take one time step.
+
+# Other kinds take one time step.
+SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}
 
 
 class TimedCluster(FakeCluster):

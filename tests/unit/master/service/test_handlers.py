@@ -21,7 +21,8 @@ class DeposedLeader(MasterStub):
         raise NotLeader("another leads", leader="")
 
 
-LATE = SessionId(77)  # It registered with the new leader.
+# It registered with the new leader.
+LATE = SessionId(77)
 
 
 @pytest.mark.parametrize(

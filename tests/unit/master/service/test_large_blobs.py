@@ -144,7 +144,8 @@ async def test_blob_is_awaited_unless_every_other_voter_lacks_it(masters: Master
     await store.sweep(time.monotonic())
     await until(lambda: not store._copies)
     assert store.has_backlog(is_log_current=True)
-    masters.voters[2] = replace(masters.voters[2], master_id=0)  # The unreachable voter is the one to be replaced.
+    # The unreachable voter is the one to be replaced.
+    masters.voters[2] = replace(masters.voters[2], master_id=0)
     await store.sweep(time.monotonic() + 100)
     await until(lambda: not store.has_backlog(is_log_current=True))
 

@@ -194,7 +194,8 @@ def test_reopening_session_renews_its_lease(cluster: LockCluster, front: MasterS
 
     async def propose(command: Any) -> Any:
         result = await apply(command)
-        cluster.ticks(0.4)  # The response is delayed in the event loop.
+        # The response is delayed in the event loop.
+        cluster.ticks(0.4)
         return result
 
     monkeypatch.setattr(front, "propose", propose)

@@ -143,9 +143,12 @@ def test_no_request_scans_all_tasks(state: MasterState, request_: msgspec.Struct
     """Regression test: `jobrunner logs` on a million-task job stalled the leader long enough to cause an election."""
     requests = RequestDispatcher(cast("Master", LeadingMaster(state)))
     Touches.count = 0
-    with suppress(Unavailable):  # The job has no winners to publish yet.
+    # The job has no winners to publish yet.
+    with suppress(Unavailable):
         asyncio.run(requests.handle(request_))
-    if isinstance(request_, GetMapOutputs):  # `pack_sizes` makes one pass in C, whose result all workers share.
+
+    # `pack_sizes` makes one pass in C, whose result all workers share.
+    if isinstance(request_, GetMapOutputs):
         Touches.count -= TASKS
     assert Touches.count <= TOUCHED_MAX
 

@@ -195,7 +195,8 @@ def test_client_follows_membership_changes() -> None:
             asking.set_masters(4, [third])  # From a lagging master.
             assert third not in asking._dialers
             asking.set_masters(7, [third])
-            await until(lambda: asking.connected == [first, third])  # Seed addresses stay connected.
+            # Seed addresses stay connected.
+            await until(lambda: asking.connected == [first, third])
             masters.leader = 2
             assert await text(asking, "x") == "x by 2"
 
@@ -390,7 +391,8 @@ def test_slow_handshake_is_reported_as_unreachable() -> None:
     """The deadline expires before the first connection attempt fails."""
 
     async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as silent:  # The kernel accepts, but nothing responds.
+        # The kernel accepts, but nothing responds.
+        with socket.create_server(("127.0.0.1", 0)) as silent:
             address = f"127.0.0.1:{silent.getsockname()[1]}"
             async with client([address]) as asking:
                 error = await outcome(text(asking, "x", deadline_s=0.05))

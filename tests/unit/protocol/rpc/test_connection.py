@@ -101,7 +101,8 @@ def test_disconnect_makes_sent_calls_unknown_and_others_unavailable() -> None:
             await until(lambda: handler.asked == ["wait"])
             unsent = asyncio.ensure_future(outcome(connection.call(EchoRequest("never sent"), 10)))
             queued = asyncio.ensure_future(outcome(connection.call(EchoRequest("queued", bytes(60_000)), 10)))
-            await asyncio.sleep(0)  # The small call is sent; the large one waits for the writer.
+            # The small call is sent; the large one waits for the writer.
+            await asyncio.sleep(0)
             connection.abort()
             assert type(await sent) is Unknown
             assert type(await queued) is Unavailable
@@ -297,7 +298,8 @@ def test_abort_closes_remote_end_immediately() -> None:
             await until(lambda: handler.closed == handler.opened[:1])
             handler.opened[1].abort()
             await other.closed.wait()
-            assert time.monotonic() - start < 8  # A closing handshake with a dead peer takes 10 s.
+            # A closing handshake with a dead peer takes 10 s.
+            assert time.monotonic() - start < 8
 
     run(main)
 

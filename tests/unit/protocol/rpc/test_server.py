@@ -289,7 +289,8 @@ def test_malformed_frame_closes_only_its_connection(what: str) -> None:
             assert (await other.call(EchoRequest("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
             assert handler.asked == ["still here"] and not handler.pushed
             grown_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
-            assert grown_kib < 65_536 + len(HOSTILE[what]) // 256  # Allow for the test's own copies of the frame.
+            # Allow for the test's own copies of the frame.
+            assert grown_kib < 65_536 + len(HOSTILE[what]) // 256
             await other.close()
 
     run(main)

@@ -48,7 +48,8 @@ def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
     with pytest.raises(SpecError) as caught:
         load_settings(None, sets, {})
     assert line in str(caught.value)
-    assert "ftp://hidden" not in "".join(traceback.format_exception(caught.value))  # A URL may contain a secret.
+    # A URL may contain a secret.
+    assert "ftp://hidden" not in "".join(traceback.format_exception(caught.value))
 
 
 @pytest.mark.long

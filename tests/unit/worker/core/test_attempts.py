@@ -267,7 +267,8 @@ def test_job_is_forgotten_again_after_its_slot_exits() -> None:
     worker.run(start(1), start(2))
     assert kinds(worker.instruct(Forget(JOB))).count("ForgetJob") == 1
     assert worker.core.slot_exited(1, EndCause.SIGNAL, "killed") == [todo.ForgetJob(JOB)]
-    worker.instruct(start(3))  # The job runs again under the same id.
+    # The job runs again under the same id.
+    worker.instruct(start(3))
     assert worker.core.slot_exited(2, EndCause.SIGNAL, "killed") == []
 
 
@@ -283,9 +284,11 @@ def test_session_expiry_stops_everything_but_keeps_possible_winners() -> None:
     worker.core.ended(failed(broken))
     worker.core.ended(CommitTaskResult(step.attempt, step.token, CommitOutcome.DONE))
     actions = worker.core.session_ended()
-    assert kinds(actions).count("KillSlot") == 4  # The failed attempt's slot is already dying.
+    # The failed attempt's slot is already dying.
+    assert kinds(actions).count("KillSlot") == 4
     deleted = [action.start.token for action in actions if isinstance(action, todo.DeleteFiles)]
-    assert sorted(deleted) == [1, 5, 6]  # Map output is kept, to be offered in the next session.
+    # Map output is kept, to be offered in the next session.
+    assert sorted(deleted) == [1, 5, 6]
     assert worker.core.reports(10) == [sealable(sealed)]
     assert preparing.token not in [held.token for held in worker.core.held()]
     worker.core.registered(SessionId(20), Epoch(5))

@@ -19,7 +19,8 @@ def test_map_runs_in_the_slot_and_the_reducer_resumes_after_it() -> None:
     rerun = start(2)
     assert worker.run(rerun) == [todo.StartSlot(2, JOB), todo.RunAttempt(2, rerun)]
     assert worker.core.wake(reducer.token) == []
-    worker.run(start(3))  # It arrives after the reducer was woken.
+    # It arrives after the reducer was woken.
+    worker.run(start(3))
     actions = worker.core.ended(map_done(rerun))
     assert kinds(actions) == ["KillSlot", "ResumeAttempt"] and actions[1] == todo.ResumeAttempt(1, reducer.token)
 

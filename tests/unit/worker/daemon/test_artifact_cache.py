@@ -24,7 +24,8 @@ def reader_of(stage: str, version: int) -> Start:
 
 
 def test_old_locations_stay_only_while_an_attempt_needs_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobrunner.worker.directory.OUTPUTS_BYTES_MAX", 0)  # Every table gets a file.
+    # Every table gets a file.
+    monkeypatch.setattr("jobrunner.worker.directory.OUTPUTS_BYTES_MAX", 0)
     directory = open_directory(str(tmp_path), "cluster")
     os.close(directory.lock)
     queued = reader_of("map", 3)

@@ -18,7 +18,8 @@ from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.support.system.imports import pc
 
-NAME_BYTES_MAX = 63  # The server truncates longer names.
+# The server truncates longer names.
+NAME_BYTES_MAX = 63
 
 _NEW_COLUMN_TYPES = {  # The type of a new table's column, by Arrow type.
     "null": "text", "bool": "boolean", "int8": "smallint", "uint8": "smallint", "int16": "smallint",
@@ -28,7 +29,9 @@ _NEW_COLUMN_TYPES = {  # The type of a new table's column, by Arrow type.
     "instant": "timestamp with time zone", "duration": "interval", "nested": "jsonb",
     "month_day_nano_interval": "interval", "extension<arrow.uuid>": "uuid", "extension<arrow.json>": "jsonb",
 }  # fmt: skip
-_ARROW_TYPES = {  # The column types for which a lossless conversion to an Arrow type is the only check.
+
+# The column types for which a lossless conversion to an Arrow type is the only check.
+_ARROW_TYPES = {
     "boolean": pa.bool_(), "smallint": pa.int16(), "integer": pa.int32(), "bigint": pa.int64(),
     "double precision": pa.float64(),
 }  # fmt: skip
@@ -36,7 +39,9 @@ _ARROW_TYPES = {  # The column types for which a lossless conversion to an Arrow
 _SERVER_PARSED_TYPES = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
-_TYPES_FOR_PARSING = {  # The Arrow type into which input text is parsed, by column type.
+
+# The Arrow type into which input text is parsed, by column type.
+_TYPES_FOR_PARSING = {
     **_ARROW_TYPES, "real": pa.float64(), "uuid": pa.uuid(), "date": pa.date32(),
     "time without time zone": pa.time64("us"), "timestamp without time zone": pa.timestamp("us"),
     "timestamp with time zone": pa.timestamp("us", "UTC"),

@@ -19,7 +19,8 @@ from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.support.system.imports import pc
 
-NAME_BYTES_MAX = 1_000_000  # SQLite has no practical limit on the length of a name.
+# SQLite has no practical limit on the length of a name.
+NAME_BYTES_MAX = 1_000_000
 
 # The declared types of a new table's columns. The word TEXT in a type gives the column text affinity.
 _NEW_COLUMN_TYPES = {
@@ -31,7 +32,9 @@ _AFFINITIES = (("INT", "INTEGER"), ("CHAR|CLOB|TEXT", "TEXT"), ("BLOB|^$", "BLOB
 _AFFINITY_TYPES = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
 _DECIMAL_TEXT = re.compile(r"DECIMAL TEXT ?\((\d+), ?(\d+)\)")
 _NUMBER_PATTERN = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
-_EXACT_INTEGER_MAX = 1 << 53  # A double represents every integer up to this value exactly.
+
+# A double represents every integer up to this value exactly.
+_EXACT_INTEGER_MAX = 1 << 53
 
 
 def new_column_type(data_type: pa.DataType, name: str) -> str:

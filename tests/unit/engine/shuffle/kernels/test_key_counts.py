@@ -86,7 +86,8 @@ def test_sum_of_constant_equals_constant_times_count(keys: list[str], number: in
     assert totals == {key: number * count for key, count in Counter(rows.column("key").to_pylist()).items()}
     assert all(type(total) is int for total in totals.values())
     if number >= 0:
-        assert counted(fold_rows(rows, Count())) == totals  # Partial counts are summed.
+        # Partial counts are summed.
+        assert counted(fold_rows(rows, Count())) == totals
 
 
 @pytest.mark.parametrize("values", [[1.0, 1.0], [True, True], [1, 1.0], [0.1, 0.1, 0.1]])

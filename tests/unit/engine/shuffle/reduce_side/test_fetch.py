@@ -403,7 +403,9 @@ def test_reducer_keeps_its_blocks_while_it_waits_for_the_others(outputs: MapOutp
             waits.append(missing)
             if len(waits) > 1:
                 return at(outputs, address)
-            for number in (0, 2):  # Fetching them again would fail.
+
+            # Fetching them again would fail.
+            for number in (0, 2):
                 path_of(tmp_path, number).unlink()
             return with_second_owner(outputs, MISSING)
 
@@ -443,7 +445,8 @@ def test_silent_worker_is_abandoned_only_if_the_masters_have_lost_it(
         await send(*arguments)
 
     monkeypatch.setattr(block_server, "_send", send_late)
-    monkeypatch.setattr(block_server, "_READ_BYTES_MAX", 0)  # Stream even these small blocks.
+    # Stream even these small blocks.
+    monkeypatch.setattr(block_server, "_READ_BYTES_MAX", 0)
     with served(respond) as address:
         outputs = at(outputs, address)
         newer = msgspec.structs.replace(outputs, version=2)
@@ -451,7 +454,8 @@ def test_silent_worker_is_abandoned_only_if_the_masters_have_lost_it(
             newer = with_second_owner(newer, MISSING)
 
         def moved(expected: ExpectedOwners) -> list[int]:
-            if waits or not is_silent.is_set():  # After the wait, the outputs are on this worker again.
+            # After the wait, the outputs are on this worker again.
+            if waits or not is_silent.is_set():
                 return []
             asked.append(expected)
             return moved_outputs(newer, expected)
