@@ -156,7 +156,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return self.file.cluster_id
 
     @property
-    def addresses(self) -> list[str]:  # The masters' addresses.
+    def addresses(self) -> list[str]:
+        """The masters' addresses."""
         recorded = [daemon.address for daemon in self.file.masters]
         return list(dict.fromkeys([*recorded, *self.seeds]))
 

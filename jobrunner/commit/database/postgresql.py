@@ -270,7 +270,8 @@ class PostgresSession(DatabaseSession):
         indexes = self.execute(_UNIQUE_INDEXES, self.table.sql)
         return [{name: quoted(name) + collation for name, collation in key.items()} for (key,) in indexes]
 
-    def indexed_rows_sql(self) -> str:  # The rows that the table's indexes cover, so not those of inheriting tables.
+    def indexed_rows_sql(self) -> str:
+        """Return SQL for the rows that the table's indexes cover, which excludes those of inheriting tables."""
         [(is_plain,)] = self.execute("SELECT relkind = 'r' FROM pg_class WHERE oid = to_regclass($1)", self.table.sql)
         return f"ONLY {self.table.sql}" if is_plain else self.table.sql
 
@@ -330,7 +331,8 @@ class TableStaging:
         with self._session() as session:
             return session.exists(self._name)
 
-    def open_new(self, token: int, send: Send) -> WritableFile:  # `send` runs a request with retries.
+    def open_new(self, token: int, send: Send) -> WritableFile:
+        """Create an attempt's staged file. `send` runs a request with retries."""
         # The empty chunk 0 reserves the token.
         if not send(lambda: self.put(token, 0, b"")):
             raise FileExistsError(errno.EEXIST, "the part exists", self.location)

@@ -195,7 +195,8 @@ class DirectoryStaging:
     def exists(self) -> bool:
         return is_directory(self.location)
 
-    def open_new(self, token: int, send: Send) -> WritableFile:  # `send` adds the caller's retries.
+    def open_new(self, token: int, send: Send) -> WritableFile:
+        """Create an attempt's staged file. `send` runs a request with retries."""
         return cast(WritableFile, send(lambda: PosixDisk().open_new(f"{self.location}/{token}")))
 
     def size(self, token: int) -> int:

@@ -95,7 +95,8 @@ class DirectoryCommitter(OutputCommitter):
     def delete_sentinel(self) -> None:
         staging.delete_sentinel(self.paths, self._disk)
 
-    def prove_access(self) -> None:  # Raises StagingGone unless this host sees the same storage as the submitter.
+    def prove_access(self) -> None:
+        """Raise StagingGone unless this host sees the same storage as the submitter."""
         paths = self.paths
         disk = self._disk
         # Look for the sentinel (the submitter's marker) before the output. In the other order, the job could be

@@ -162,7 +162,8 @@ class TableJob:
         extension = self.address.sink.format.extension
         return f"{self.data_prefix}{name.removesuffix(extension)}-{token}{extension}"
 
-    def written_files(self) -> list[str]:  # The data files and bad-record files of all attempts.
+    def written_files(self) -> list[str]:
+        """Return the data files and bad-record files of all attempts."""
         paths = self.data, self.bad_records
         data_files, bad_record_files = map_urls(self.directory.files, paths, urls=[self.directory.url])
         return [path for path in data_files if path.startswith(self.data_prefix)] + bad_record_files

@@ -512,7 +512,8 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         else:
             withdrawals.append(partial(withdraw_success, paths, store, reservation))
 
-    def sweep(*steps: Callable[[], None]) -> bool:  # Returns True if it found staging files to delete.
+    def sweep(*steps: Callable[[], None]) -> bool:
+        """Return whether there were staging files to delete."""
         files, lock, *_ = concurrently(
             paths.url,
             lambda: store.list_files(paths.staging),

@@ -30,7 +30,8 @@ class RaftState(MemberState):
         super().__init__(**durable)
         assert not self.settings.commit_quorum, "Raft uses majorities"
 
-    def early_deadline(self) -> int:  # For campaigning almost at once, as after the leader has disconnected.
+    def early_deadline(self) -> int:
+        """Return a deadline for campaigning almost at once, as after the leader has disconnected."""
         return self.now_ms + self.rng.randint(1, max(self.settings.heartbeat_ms // 5, 2))
 
     def election_deadline(self) -> int:

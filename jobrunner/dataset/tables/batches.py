@@ -118,7 +118,8 @@ def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:
 # --- sizes -----------------------------------------------------------------------------------------------------------
 
 
-def row_bytes(batch: pa.RecordBatch) -> Integers:  # The sizes are approximate.
+def row_bytes(batch: pa.RecordBatch) -> Integers:
+    """Return the approximate size of each row."""
     sizes = np.ones(len(batch), np.int64)
     for column in batch.columns:
         sizes += _value_bytes(column)

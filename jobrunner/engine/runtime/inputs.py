@@ -127,7 +127,8 @@ class SplitInput:
                 yield self._plan.sources[file.source].format, ByteRange(file, file_range.start, end, context)
 
 
-def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:  # The value of `task().split`.
+def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:
+    """Return the value of `task().split`."""
     url = files[file_range.file].url
     if isinstance(files[file_range.file], OpaqueSplit):
         return SplitInfo(url, 0, 0)

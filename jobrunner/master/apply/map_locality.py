@@ -16,7 +16,8 @@ LOCAL_MAPS = "input.local_maps"
 REMOTE_MAPS = "input.remote_maps"
 
 
-def host_keys_of(session: WorkerSession) -> list[str]:  # The worker's host name and address, normalized.
+def host_keys_of(session: WorkerSession) -> list[str]:
+    """Return the worker's host name and address, normalized."""
     return host_keys(session.host.hostname, session.address.rpartition(":")[0])
 
 

@@ -416,7 +416,8 @@ def _children_by_parent() -> dict[int, list[int]]:
 
 
 @lru_cache(maxsize=1)
-def _children_by_parent_at(second: int) -> dict[int, list[int]]:  # `second` is only a cache key.
+def _children_by_parent_at(second: int) -> dict[int, list[int]]:
+    """Cache `_children_by_parent` for one value of `second`."""
     return _children_by_parent()
 
 

@@ -203,7 +203,8 @@ class ChildOutput:
             self._log = self._make_log()
         return self._log
 
-    def tail(self) -> str:  # The end of the current log.
+    def tail(self) -> str:
+        """Return the end of the current log."""
         self.drain()
         if self._log is None:
             return ""

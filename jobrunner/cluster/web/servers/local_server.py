@@ -36,7 +36,8 @@ class ClientBackend:
             addresses = [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
         return await read_log(self, info, stream, offset, addresses)
 
-    def index(self) -> int:  # The index of the last consensus log entry that responses reflect. 0 means unknown.
+    def index(self) -> int:
+        """Return the index of the last consensus log entry that responses reflect, or 0 if it is unknown."""
         return 0
 
 

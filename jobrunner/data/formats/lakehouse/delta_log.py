@@ -408,7 +408,8 @@ class _DeltaSnapshot(TableSnapshot):
                 version = int(entry["operationParameters"].get("version") or -1)  # -1 if restored to a timestamp.
         return False
 
-    def is_placeholder(self) -> bool:  # Whether the table was created only to record that a job aborted.
+    def is_placeholder(self) -> bool:
+        """Return whether the table was created only to record that a job aborted."""
         return self.version == 0 and any(
             entry.get(_OUTCOME_KEY) == JobOutcome.ABORTED for entry in self._request(DeltaTable.history)
         )

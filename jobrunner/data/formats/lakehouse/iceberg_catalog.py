@@ -425,7 +425,8 @@ class _IcebergSnapshot(TableSnapshot):
         if mapping is not None:
             names = dict(_mapped_names(mapping.root))
 
-        def annotate_field(field: pa.Field) -> pa.Field:  # Adds how to find the field in a file, and its default.
+        def annotate_field(field: pa.Field) -> pa.Field:
+            """Add how to find the field in a file, and its default."""
             number = int(field_id(field) or 0)
             default = schema.find_field(number).initial_default
             if default is not None:
@@ -588,12 +589,14 @@ class _IcebergSnapshot(TableSnapshot):
                 return snapshot.snapshot_id
         return None
 
-    def was_rolled_back(self, job: JobId, base: int) -> bool:  # `base` is the snapshot that the job committed on.
+    def was_rolled_back(self, job: JobId, base: int) -> bool:
+        """Return whether a rollback undid the job's commit on the snapshot `base`."""
         ancestors = {snapshot.snapshot_id for snapshot in ancestors_of(self._snapshot, self._table.metadata)}
         version = self.version_committed_by(job)
         return base in ancestors if version is None else version not in ancestors
 
-    def is_placeholder(self) -> bool:  # Whether the table was created only to record that a job aborted.
+    def is_placeholder(self) -> bool:
+        """Return whether the table was created only to record that a job aborted."""
         summary = self._snapshot.summary if self._snapshot else None
         # Counting snapshots would miss expired ones.
         is_first = self._table.metadata.next_sequence_number() == 2

@@ -65,7 +65,8 @@ class ScannedTable:
         ranges = self._recorded_ranges(name, data_type)
         return [ranges.get(file.url, UNKNOWN) for file in self.scan.files]
 
-    def _recorded_ranges(self, name: str, data_type: pa.DataType) -> dict[str, ValueRange]:  # Min and max by file URL.
+    def _recorded_ranges(self, name: str, data_type: pa.DataType) -> dict[str, ValueRange]:
+        """Return a column's minimum and maximum, by file URL."""
         # Another table of the source has added the column, or has a wider type for it.
         if name not in self.schema.names or self.schema.field(name).type != data_type:
             return {}

@@ -250,7 +250,8 @@ class _StripeDecoder:
             return True
         return self._footer.is_spark and not kind.spark_type.startswith("timestamp_ntz")
 
-    def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:  # pyorc's timestamp converter.
+    def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:
+        """Convert a timestamp for pyorc."""
         if nanoseconds % 1_000:
             self._check_may_drop_nanoseconds()
         return seconds * 1_000_000 + nanoseconds // 1_000
@@ -346,7 +347,8 @@ class _StripeDecoder:
             raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {TIME_ADVICE}")
 
 
-def _without_bounds(kind: OrcType) -> OrcType:  # Bounds are the minimum and maximum from the file's statistics.
+def _without_bounds(kind: OrcType) -> OrcType:
+    """Return a type without the minimum and maximum from the file's statistics."""
     return msgspec.structs.replace(kind, bounds=None, children=tuple(map(_without_bounds, kind.children)))
 
 

@@ -41,7 +41,8 @@ class _HashCallSearch(JobSnapshot):
         self.has_reference |= value is hash
         super().visit(value)
 
-    def _represent(self, value: Any) -> Any:  # The base class descends into a value here. Skip large collections.
+    def _represent(self, value: Any) -> Any:
+        """Descend into a value, unless it is a large collection."""
         if isinstance(value, list | tuple | dict | set | frozenset) and len(value) > _ITEMS_MAX:
             return None
         return super()._represent(value)

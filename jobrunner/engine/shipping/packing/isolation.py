@@ -216,7 +216,8 @@ class Isolation(Fingerprinter):
     def is_job_module(self, module: str | None) -> bool:
         return self._snapshot.is_job_module(module)
 
-    def visit(self, value: Any) -> None:  # `Fingerprinter` calls this for the objects that it traverses.
+    def visit(self, value: Any) -> None:
+        """Examine an object that `Fingerprinter` traverses."""
         if not self._is_finding_caches:
             return
         cls = type(value)
