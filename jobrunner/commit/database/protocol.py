@@ -241,8 +241,7 @@ class DatabaseJob:
         staging = session.staging(self.job)
 
         # PostgreSQL empties an unlogged table when it recovers from a crash, so a finished part may be gone.
-        # By the fencing token of the attempt that wrote each part.
-        sizes = staging.sizes()
+        sizes = staging.sizes()  # By fencing token.
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
                 raise self._lost_rows_error(winner)

@@ -148,7 +148,6 @@ class Placer:
             return
 
         # Skip jobs that fit no worker. Aging promotes the job that has waited longest, and would always pick them.
-        # The slot counts and capacities of the live workers.
         shapes = self._state.assigned.shapes
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)

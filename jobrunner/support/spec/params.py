@@ -38,11 +38,11 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # The parameters that tasks in this process have asked for, whether they were set or not. The saved output of a task
 # depends on all of them, because a process that is reused can remember a value from an earlier task.
 names_read: set[str] = set()
-# Special entries of `names_read`.
-# A task may have read any parameter.
+
+# This entry means that a task may have read any parameter.
 ALL = "*"
 
-# A task has read its own number.
+# This entry means that a task has read its own number.
 TASK_NUMBER = "#"
 
 # A task has read the number of tasks.

@@ -128,6 +128,7 @@ def counted_keys(items: list[Any]) -> list[Any]:
     types = set(map(type, items))
     # An identity test excludes True and 1.0.
     unit_count = 1
+
     if not any(issubclass(cls, tuple | list) for cls in types):
         return items
     if types == {tuple}:
