@@ -19,23 +19,20 @@ from jobrunner.dataset.fields import blame
 from jobrunner.dataset.operators import Operator, ToTypedRows, copied_chunks
 from jobrunner.support.errors import Fatal
 
-# A column's name, and then those of struct fields. It passes through lists of structs.
+# A column's name, and then those of struct fields. It passes through lists.
 FieldPath = tuple[str, ...]
 
 
 def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:
     """Yield the paths of the float32 values in the field at `path`, and those of lists of such values."""
-    if _innermost_type(data_type) == pa.float32():
+    data_type = arrow_types.value_type(data_type)
+    if data_type == pa.float32():
         yield path
     elif pa.types.is_struct(data_type):
         for field in data_type:
             yield from float32_paths(field.type, (*path, field.name))
-    elif arrow_types.is_list(data_type) and pa.types.is_struct(data_type.value_type):
+    elif arrow_types.is_list(data_type):
         yield from float32_paths(data_type.value_type, path)
-
-
-def _innermost_type(data_type: "pa.DataType") -> "pa.DataType":
-    return _innermost_type(data_type.value_type) if arrow_types.is_list(data_type) else data_type
 
 
 def _marked_value(value: Any) -> Any:
@@ -82,8 +79,8 @@ def _marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> It
 def _unmarked(value: Any, depth: int) -> Any:
     if depth and type(value) is dict:
         return {name: _unmarked(item, depth - 1) for name, item in value.items()}
-    if depth and type(value) is list:
-        return [_unmarked(item, depth) if type(item) is dict else item for item in value]
+    if depth and type(value) in (list, tuple):
+        return type(value)(_unmarked(item, depth) for item in value)
     return float(value) if type(value) is Float32 else value
 
 

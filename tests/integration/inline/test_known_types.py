@@ -8,6 +8,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 import pytest
 
@@ -80,6 +81,11 @@ RATINGS = jr.from_arrow(pa.table({"id": [1], "rating": pa.array([4.7], pa.float3
 IDS = jr.from_items([{"id": 1}])
 
 
+def has_plain_values(record: object) -> bool:
+    """Return True, or raise: msgspec refuses subclasses of float."""
+    return bool(msgspec.json.encode(record))
+
+
 @pytest.mark.parametrize(
     "rows",
     [
@@ -119,6 +125,21 @@ def test_nested_float32_survives_rows_without_a_schema(step: Any) -> None:
 
     (row,) = rows.collect(inline=True)
     assert type(row["best"]["rating"]) is type(row["all"][0]["rating"]) is float
+
+
+@pytest.mark.parametrize(
+    ("column", "rating"),
+    [
+        (pa.array([4.7], pa.float32()).dictionary_encode(), c("x")),
+        (
+            pa.array([[[{"rating": 4.7}]]], pa.list_(pa.list_(pa.struct({"rating": pa.float32()})))),
+            c("x").list.get(0).list.get(0).struct.field("rating"),
+        ),
+    ],
+)
+def test_float32_survives_in_categoricals_and_nested_lists(column: pa.Array, rating: Any) -> None:
+    rows = jr.from_arrow(pa.table({"id": [2], "x": column})).union(IDS).sort("id")
+    assert rows.filter(rating == 4.7).map(has_plain_values).collect(inline=True) == [True]
 
 
 def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
