@@ -93,6 +93,7 @@ class Key(msgspec.Struct, frozen=True):
     fields: tuple[Field, ...] = ()
     function: Any = None
     is_tuple: bool = False
+    mark_depth: int = 0  # How deep the marks lie that `function` must not see. See `records/known_types.py`.
 
     def __str__(self) -> str:
         if self.function is not None:

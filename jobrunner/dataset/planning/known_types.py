@@ -33,8 +33,7 @@ class TypeKeeper:
 
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
-        self._marked = set[Node]()  # The nodes whose records may have marked floats.
-        self._depth = 1  # The length of the longest path to a marked float.
+        self._depths: dict[Node, int] = {}  # See `mark_depth`.
 
     def before(self, edge: PlanEdge, branch: Branch) -> Branch:
         if edge.lineage.is_opaque:
@@ -43,31 +42,38 @@ class TypeKeeper:
         schema = self._plan.row_schemas[edge.source]
         floats = self._forgotten_floats(edge)
         zones = self._zones_to_match(edge)
-        needs_marks = bool(floats) or edge.source in self._marked
-        self._depth = max([self._depth, *map(len, floats)])
+        depth = max([self.mark_depth(edge.source), *map(len, floats)])
 
         # Batches keep their own types, until their rows move as Python values.
         moves_rows = edge.use.shuffles and edge.lineage.others is not None
         needs_rows = edge.use.shuffles or edge.use.role is InputRole.LIMITED or edge.node.row_count.may_multiply
-        moves_marks = needs_marks and needs_rows
+        moves_marks = depth > 0 and needs_rows
         if not branch.gives_batches:
             branch = branch.then(MarkFloats(floats)) if floats else branch
         elif zones or moves_marks or (moves_rows and schema.is_open):
-            needs_marks = True
-            branch = branch.then(ToMarkedRows(self._depth))
+            depth = max(depth, 1)
+            branch = branch.then(ToMarkedRows(depth))
         elif moves_rows and arrow_types.contains_type(pa.struct(schema.types), arrow_types.is_float32_vector):
             branch = branch.then(ToTypedRows())
 
-        if needs_marks and not self._plan.is_typed(edge.node):
-            self._marked.add(edge.node)
+        if depth and not self._plan.is_typed(edge.node):
+            # An aggregate may collect values or whole rows in a list.
+            if edge.use.shuffles and not moves_rows:
+                depth += 1
+            self._depths[edge.node] = max(depth, self.mark_depth(edge.node))
         return branch.then(CheckZones(zones, edge.node.call.method)) if zones else branch
 
     def has_marks(self, node: Node) -> bool:
-        return node in self._marked
+        return node in self._depths
+
+    def mark_depth(self, node: Node) -> int:
+        """Return the length of the longest path to a mark in a node's records, or 0 if they have none."""
+        return self._depths.get(node, 0)
 
     def unmarked(self, node: Node, branch: Branch) -> Branch:
         """Prepare the records of a node for the user's code."""
-        return branch.then(UnmarkFloats(self._depth)) if node in self._marked and not branch.gives_batches else branch
+        depth = self.mark_depth(node)
+        return branch.then(UnmarkFloats(depth)) if depth and not branch.gives_batches else branch
 
     def _forgotten_floats(self, edge: PlanEdge) -> tuple[FieldPath, ...]:
         """Return the float32 fields of an input that reach a result whose schema cannot tell their type."""

@@ -40,6 +40,7 @@ from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, JoinedChunks, KeepFields, ProjectFields, Where
 from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
+from jobrunner.dataset.records.known_types import FilterMarkedRows
 from jobrunner.engine.functions.reducers import First
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
@@ -179,6 +180,8 @@ class RecordPlanner:
 
         if node.method == "map_batches":
             return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.declared)
+        if node.method == "filter" and self.types.has_marks(node):
+            return FilterMarkedRows(node.function, limits, policy, depth=self.types.mark_depth(node))
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
         return operator_classes[node.method](node.function, limits, policy)
 
@@ -207,7 +210,8 @@ class RecordPlanner:
                 source = node.inputs[1] if name == "right" else node.inputs[0]
                 typed = iter(self._with_known_types(key.expressions, source))
                 fields = tuple(next(typed) if isinstance(field, Expression) else field for field in key.fields)
-                key = replace(key, fields=fields, method=self._call_name(node, key.method))
+                method = self._call_name(node, key.method)
+                key = replace(key, fields=fields, method=method, mark_depth=self.types.mark_depth(node))
                 holder = replace(holder, **{name: key})
         return holder
 

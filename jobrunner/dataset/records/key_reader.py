@@ -5,9 +5,12 @@ from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any
 
+from msgspec.structs import replace
+
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical
 from jobrunner.dataset.plan import Key
+from jobrunner.dataset.records.known_types import on_unmarked_records
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.errors import Fatal
@@ -118,6 +121,8 @@ def _prepare_key_function(key: Key) -> UserFunction:
     function = prepare_callable(key.function, "key")
     if function.setup is not None or function.close is not None:
         raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")
+    if key.mark_depth:
+        return replace(function, call=on_unmarked_records(function.call, key.mark_depth))
     return function
 
 

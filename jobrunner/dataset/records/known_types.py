@@ -6,7 +6,7 @@ suffix or `map_batches`, only the job finds out where a value came from. A float
 
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import reduce
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from jobrunner.data.columns.fields import Float32, as_row
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.operators import Operator, ToTypedRows, copied_chunks
+from jobrunner.dataset.operators import Filter, Operator, ToTypedRows, copied_chunks
 from jobrunner.support.errors import Fatal
 
 # A column's name, and then those of struct fields. It passes through lists.
@@ -84,6 +84,17 @@ def _unmarked(value: Any, depth: int) -> Any:
     return float(value) if type(value) is Float32 else value
 
 
+def unmarked_record(record: object, depth: int) -> object:
+    """Return a record with ordinary floats. `depth` is the length of the longest path to a mark."""
+    if type(record) is dict and (depth > 1 or Float32 in map(type, record.values())):
+        return _unmarked(record, depth)
+    return record
+
+
+def on_unmarked_records(call: Callable[[object], object], depth: int) -> Callable[[object], object]:
+    return lambda record: call(unmarked_record(record, depth))
+
+
 class MarkFloats(Operator, frozen=True):
     paths: tuple[FieldPath, ...]
 
@@ -108,11 +119,19 @@ class UnmarkFloats(Operator, frozen=True):
     depth: int  # The length of the longest path to a mark.
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        for record in items:
-            if type(record) is dict and (self.depth > 1 or Float32 in map(type, record.values())):
-                yield _unmarked(record, self.depth)
-            else:
-                yield record
+        return (unmarked_record(record, self.depth) for record in items)
+
+
+class FilterMarkedRows(Filter, frozen=True):
+    """A filter whose function sees ordinary floats, while the rows that pass keep their marks."""
+
+    depth: int = 1  # The length of the longest path to a mark.
+
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
+        return super().apply(on_unmarked_records(call, self.depth), items)
+
+    def argument_for(self, item: object) -> object:
+        return unmarked_record(item, self.depth)
 
 
 class CheckZones(Operator, frozen=True):

@@ -142,6 +142,28 @@ def test_float32_survives_in_categoricals_and_nested_lists(column: pa.Array, rat
     assert rows.filter(rating == 4.7).map(has_plain_values).collect(inline=True) == [True]
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.filter(has_plain_values),
+        lambda rows: rows.filter(has_plain_values, concurrency=2),
+        lambda rows: rows.filter(has_plain_values, on_error="skip", timeout=600),
+        lambda rows: rows.sort(has_plain_values),
+        lambda rows: rows.join(IDS, has_plain_values, how="semi"),
+        lambda rows: rows.join(IDS, has_plain_values, how="semi", broadcast=True),
+    ],
+)
+@pytest.mark.parametrize("rows", [RATINGS.union(IDS), RATINGS.union(IDS).sort("id")])
+def test_filter_and_key_functions_get_plain_floats(rows: jr.Dataset[Any], step: Any) -> None:
+    assert step(rows).filter(c("rating") == 4.7).count(inline=True) == 1
+
+
+@pytest.mark.parametrize("reducer", [jr.Collect("rating"), jr.Collect(), jr.TopK(2, "rating")])
+def test_collected_float32_is_plain_in_a_function(reducer: Any) -> None:
+    collected = RATINGS.union(IDS).groupby("id").aggregate(ratings=reducer)
+    assert collected.map(has_plain_values).collect(inline=True) == [True]
+
+
 def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
     types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "+02:00"), "x": pa.float32()}
     table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
