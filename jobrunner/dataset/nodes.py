@@ -282,6 +282,10 @@ class DecodeNode(MapNode, frozen=True, eq=False):
 
     stored_schema: RowSchema = UNKNOWN_SCHEMA
 
+    # What was known about the fields that only some records have with a type. See `planning/known_types.py`.
+    mark_depth: int = 0
+    mixed_in: tuple[tuple[tuple[str, ...], pa.DataType], ...] = ()
+
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         return self.stored_schema
 

@@ -43,6 +43,7 @@ from jobrunner.dataset.plan import CallSite, Node, only_filters_or_projects, top
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
+from jobrunner.dataset.planning.known_types import mixed_in_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.slow_paths import schema_advice
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
@@ -318,7 +319,15 @@ def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite) -> Node:
         return ReadNode(call, (), Input((url,), Arrow(columns=tuple(schema.types)), on_error="fail"))
 
     lines = ReadNode(call, (), Input((url,), Text(encoding="utf-8"), on_error="fail"))
-    decoded = partial(DecodeNode, call, (lines,), limits=CallLimits(), stored_schema=schema)
+    decoded = partial(
+        DecodeNode,
+        call,
+        (lines,),
+        limits=CallLimits(),
+        stored_schema=schema,
+        mark_depth=compiled.mark_depth,
+        mixed_in=mixed_in_columns(compiled.optimized),
+    )
     if compiled.gives_batches:
         return decoded(method="map_batches", function=decode_batches)
     return decoded(method="map", function=RecordDecoder(snapshot_of(compiled.graph).classes))

@@ -26,7 +26,7 @@ from jobrunner.dataset.plan import Node, OrderUse, is_limit, ordered_nodes, summ
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.destination import non_inferred_columns
 from jobrunner.dataset.planning.estimates import Estimates
-from jobrunner.dataset.planning.known_types import with_known_types
+from jobrunner.dataset.planning.known_types import TypeKeeper, with_known_types
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -55,6 +55,7 @@ class CompiledPlan(msgspec.Struct, frozen=True):
     optimized: ResolvedPlan
     on_python_values: Set[str]  # The stages whose rows do not stay in Arrow.
     gives_batches: bool  # All records reach the output as record batches.
+    mark_depth: int  # The `TypeKeeper.mark_depth` of the result.
 
 
 @storage_errors("input")
@@ -118,8 +119,11 @@ def compile_plan(
             schema = rule.stored_schema(schema)
         branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
 
-    if sink != "rows" or format.is_text:
-        branches = list(map(compiler.with_plain_values, branches))
+    output = output_of(compiler.plan.root)
+    if sink == "encoded":
+        branches = compiler.types.in_one_form(output, branches)
+    elif sink != "rows" or format.is_text:
+        branches = [compiler.types.unmarked(output, branch) for branch in branches]
     elif format.row_schema() is None and not is_table:
         branches = with_known_types(branches, plan, existing={})
 
@@ -131,7 +135,9 @@ def compile_plan(
     graph = stages.builder.build()
     graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
-    return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches)
+
+    mark_depth = compiler.types.mark_depth(output)
+    return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches, mark_depth)
 
 
 def _with_row_policy(branches: Branches, plan: ResolvedPlan, destination: DataSink) -> Branches:
@@ -249,9 +255,9 @@ class Compiler:
         verdict = self.stages.stored(gathered.then(CheckVerdict(), root.call))
         return [self.stages.with_broadcasts(branch, verdict.parents)[0] for branch in branches]
 
-    def with_plain_values(self, branch: Branch) -> Branch:
-        """Extend a final branch for an output that stores no Arrow types."""
-        return self._record_planner.types.unmarked(output_of(self.plan.root), branch)
+    @property
+    def types(self) -> TypeKeeper:
+        return self._record_planner.types
 
     def _unordered(self, node: Node) -> Branches:
         if node in self._tables:

@@ -8,7 +8,7 @@ from itertools import product
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.lineage import COPYING, Derivation, RowSchema
-from jobrunner.dataset.nodes import output_of
+from jobrunner.dataset.nodes import DecodeNode, output_of
 from jobrunner.dataset.operators import ToTypedRows
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.planning.branches import Branch
@@ -36,6 +36,8 @@ class TypeKeeper:
         self._depths: dict[Node, int] = {}  # See `mark_depth`.
 
     def before(self, edge: PlanEdge, branch: Branch) -> Branch:
+        if isinstance(edge.node, DecodeNode) and edge.node.mark_depth:
+            self._depths[edge.node] = edge.node.mark_depth
         if edge.lineage.is_opaque:
             return self.unmarked(edge.source, branch)
 
@@ -74,6 +76,14 @@ class TypeKeeper:
         """Prepare the records of a node for the user's code."""
         depth = self.mark_depth(node)
         return branch.then(UnmarkFloats(depth)) if depth and not branch.gives_batches else branch
+
+    def in_one_form(self, node: Node, branches: Sequence[Branch]) -> Sequence[Branch]:
+        """Convert the batches of a node to marked rows if any of its other branches gives records."""
+        if len({branch.gives_batches for branch in branches}) == 1:
+            return branches
+
+        to_rows = ToMarkedRows(self._depths.setdefault(node, 1))
+        return [branch.then(to_rows) if branch.gives_batches else branch for branch in branches]
 
     def _forgotten_floats(self, edge: PlanEdge) -> tuple[FieldPath, ...]:
         """Return the float32 fields of an input that reach a result whose schema cannot tell their type."""
@@ -139,6 +149,8 @@ def mixed_in_columns(plan: ResolvedPlan) -> tuple[MixedInColumn, ...]:
     for node in topological(output):
         if plan.is_typed(node):
             continue
+        if isinstance(node, DecodeNode):
+            reached[node] = {MixedInColumn(*column): None for column in node.mixed_in}
 
         for edge in plan.edges(node):
             columns = list(reached[edge.source])

@@ -164,6 +164,22 @@ def test_collected_float32_is_plain_in_a_function(reducer: Any) -> None:
     assert collected.map(has_plain_values).collect(inline=True) == [True]
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.union(IDS),
+        lambda rows: rows.union(IDS).sort("id"),
+        lambda rows: IDS.join(rows, on="id", suffix="_r"),
+    ],
+)
+def test_materialize_keeps_the_types_of_mixed_in_columns(step: Any) -> None:
+    rows = step(RATINGS.with_columns(stars=jr.lit(5).cast("int8")))
+    stored = rows.materialize(inline=True)
+
+    assert stored.filter(c("rating") == 4.7).map(has_plain_values).collect(inline=True) == [True]
+    assert stored.to_arrow(inline=True) == rows.to_arrow(inline=True)
+
+
 def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
     types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "+02:00"), "x": pa.float32()}
     table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
