@@ -318,6 +318,7 @@ def inspect_file(
             actual_size = stream.seek(0, io.SEEK_END)
             footer = None
             if actual_size == size:
+                stream.seek(0)
                 footer = address.sink.read_footer(url, stream)
     except (FileNotFoundError, pa.ArrowInvalid) as error:
         raise CorruptData(f"{shown_url(url)} is missing or damaged; was the table vacuumed?", url=url) from error
