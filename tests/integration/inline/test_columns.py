@@ -288,6 +288,9 @@ def test_copied_column_shares_no_values(has_schema: bool) -> None:
         {"tags": ["a", "new"], "user": {"roles": []}, "old_tags": ["a"], "old_roles": ["admin"]}
     ]
 
+    selected = rows.select("tags", "user", old_tags="tags", old_roles=c("user").struct.field("roles"))
+    assert selected.map(edit).collect(inline=True) == copied.map(edit).collect(inline=True)
+
 
 @pytest.mark.parametrize("has_schema", [False, True])
 def test_apply_that_columns_share_is_called_once(has_schema: bool) -> None:
