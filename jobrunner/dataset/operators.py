@@ -82,6 +82,7 @@ class Operator(msgspec.Struct, frozen=True):
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
     is_per_row: ClassVar[bool] = False  # Whether each row gives its results, whatever task and rows it comes with.
+    shares_values: ClassVar[bool] = False  # Whether several results hold one object, so a user's function needs copies.
     has_headers: ClassVar[bool] = False  # Whether it first needs every map's metadata rows, which have the key None.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:

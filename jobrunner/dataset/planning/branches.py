@@ -30,7 +30,7 @@ from jobrunner.dataset.operators import (
     Ungroup,
 )
 from jobrunner.dataset.plan import CallSite
-from jobrunner.dataset.records.columns import CopyRecords, Explode, Projector
+from jobrunner.dataset.records.columns import CopyRecords, Projector
 from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import BroadcastJoin, Join
@@ -163,10 +163,10 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
 
 def _share_values(operators: Sequence[Operator]) -> bool:
-    """Return whether the rows after these operators come from `explode`, and have not been copied since."""
+    """Return whether the rows after these operators share values, and have not been copied."""
     for operator in reversed(operators):
-        if isinstance(operator, Explode | CopyRecords):
-            return isinstance(operator, Explode)
+        if operator.shares_values or isinstance(operator, CopyRecords):
+            return operator.shares_values
         if isinstance(operator, ChunksByFile) and any(map(_share_values, operator.chains)):
             return True
     return False

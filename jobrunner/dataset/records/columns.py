@@ -188,10 +188,7 @@ class KeepFields(Operator, frozen=True):
 
 
 class Explode(Operator, frozen=True):
-    """Yield a row for each item of a list field. With `keeps_empty`, an empty list or None counts as [None].
-
-    The rows from one list share their other values, so `CopyRecords` must precede a user's function.
-    """
+    """Yield a row for each item of a list field. With `keeps_empty`, an empty list or None counts as [None]."""
 
     name: str
     method: str = "explode"
@@ -200,6 +197,7 @@ class Explode(Operator, frozen=True):
 
     takes = gives = "chunks"
     is_per_row = True
+    shares_values = True
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         fields = FieldReader(self.method, [self.name])

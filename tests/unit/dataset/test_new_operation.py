@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.dataset.dataset import new_dataset
+from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.lineage import UNCHANGED, ColumnOrigin, Derivation, Lineage, RowSchema
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import ANY_ROWS, InputUse, Key, Node, call_site, row_by_row
 from jobrunner.dataset.planning.on_records import RecordPlanner
+from jobrunner.dataset.records.columns import checked_rows
 
 ROWS = [{"id": id, "times": id + 1, "copy": -1, "unused": "x"} for id in range(3)]
 
@@ -24,9 +26,13 @@ class Repeat(Operator, frozen=True):
     times: str
 
     method = "repeat"
+    shares_values = True
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
-        return (row | {"copy": number} for row in items for number in range(row[self.times]))
+        fields = FieldReader(self.method, [self.times])
+        for row in checked_rows(items, self.method):
+            for number in range(fields.field(row, self.times) or 0):
+                yield row | {"copy": number}
 
 
 class RepeatNode(Node, frozen=True, eq=False):
@@ -66,6 +72,15 @@ def test_operation_runs_with_and_without_a_schema(has_schema: bool) -> None:
 
     assert copies.collect(inline=True) == [{"id": 2, "copy": 1}, {"id": 2, "copy": 2}]
     assert copies.schema == (pa.schema({"id": "int64", "copy": "int16"}) if has_schema else None)
+
+
+def test_function_may_change_each_copy() -> None:
+    def add_tag(row: dict[str, Any]) -> int:
+        row["tags"].append("new")
+        return len(row["tags"])
+
+    source = jr.from_items([{"times": 3, "tags": []}, {"tags": []}])
+    assert repeat(source, "times").map(add_tag).collect(inline=True) == [1, 1, 1]
 
 
 def test_planner_checks_prunes_and_filters_without_knowing_the_operation(tmp_path: Path) -> None:
