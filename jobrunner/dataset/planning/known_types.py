@@ -6,7 +6,7 @@ from functools import cached_property
 from itertools import product
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
-from jobrunner.dataset.expressions.tree import columns_in
+from jobrunner.dataset.expressions.tree import Call, columns_in, walk
 from jobrunner.dataset.lineage import COPYING, Derivation, RowSchema
 from jobrunner.dataset.nodes import DecodeNode, output_of
 from jobrunner.dataset.operators import ToTypedRows
@@ -59,10 +59,7 @@ class TypeKeeper:
             branch = branch.then(ToTypedRows())
 
         if depth and not self._plan.is_typed(edge.node):
-            # An aggregate may collect values or whole rows in a list.
-            if edge.use.shuffles and not moves_rows:
-                depth += 1
-            self._depths[edge.node] = max(depth, self.mark_depth(edge.node))
+            self._depths[edge.node] = max(depth + _added_levels(edge), self.mark_depth(edge.node))
         return branch.then(CheckZones(zones, edge.node.call.method)) if zones else branch
 
     def has_marks(self, node: Node) -> bool:
@@ -116,6 +113,16 @@ class TypeKeeper:
             return passed.union(*map(columns_in, edge.node.expressions))
 
         return trace_back(self._plan.root, set[str](), step)
+
+
+def _added_levels(edge: PlanEdge) -> int:
+    """Return an upper bound on the number of containers that a node puts around the values of an input."""
+    parts = (part for expression in edge.node.expressions for part in walk(expression))
+    structs = sum(isinstance(part, Call) and part.name == "struct" for part in parts)
+
+    # An aggregate may collect values or whole rows in a list.
+    may_collect = edge.use.shuffles and edge.lineage.others is None
+    return structs + may_collect
 
 
 def with_known_types(

@@ -60,20 +60,21 @@ def _marked(record: Any, names: Sequence[str]) -> Any:
     return record | {name: _marked_value(record[name]) for name in names if name in record}
 
 
-def _marked_at(value: Any, path: FieldPath) -> Any:
+def marked_at(value: Any, path: FieldPath) -> Any:
+    """Return a copy of a value in which the floats at `path` are marked."""
     if not path:
         return _marked_value(value)
     if type(value) is list:
-        return [_marked_at(item, path) for item in value]
+        return [marked_at(item, path) for item in value]
     if type(value) is dict and path[0] in value:
-        return value | {path[0]: _marked_at(value[path[0]], path[1:])}
+        return value | {path[0]: marked_at(value[path[0]], path[1:])}
     return value
 
 
 def _marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> Iterator[Any]:
     names = [path[0] for path in paths if len(path) == 1]
     nested_paths = [path for path in paths if len(path) > 1]
-    return (reduce(_marked_at, nested_paths, _marked(record, names)) for record in records)
+    return (reduce(marked_at, nested_paths, _marked(record, names)) for record in records)
 
 
 def _unmarked(value: Any, depth: int) -> Any:

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, reduce
 from operator import itemgetter
 from types import NoneType
 from typing import Any
@@ -35,6 +35,7 @@ from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
 from jobrunner.data.columns.rows import capture_rows, column_of
 from jobrunner.data.columns.types import ColumnTypeError
+from jobrunner.dataset.records.known_types import float32_paths, marked_at
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
 from jobrunner.support.errors import Fatal
 
@@ -184,16 +185,13 @@ class ArrowColumn(MixedColumn):
         return ArrowColumn(self._arrays, self._members, self._offsets)
 
     def with_marked_floats(self) -> MixedColumn:
-        is_float32 = [array.type == pa.float32() for array in self._arrays]
-        if not any(is_float32):
+        paths = [list(float32_paths(array.type, ())) for array in self._arrays]
+        if not any(paths):
             return self
 
         values = self.values()
         members = self._members.tolist() if len(self._arrays) > 1 else [0] * len(values)
-        marked = [
-            Float32(value) if is_float32[member] and value is not None else value
-            for value, member in zip(values, members, strict=True)
-        ]
+        marked = [reduce(marked_at, paths[member], value) for value, member in zip(values, members, strict=True)]
         return ValueColumn(marked)
 
     def type_codes(self, *, separates_nulls: bool) -> Integers | None:

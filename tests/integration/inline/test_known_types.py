@@ -180,6 +180,25 @@ def test_materialize_keeps_the_types_of_mixed_in_columns(step: Any) -> None:
     assert stored.to_arrow(inline=True) == rows.to_arrow(inline=True)
 
 
+@pytest.mark.parametrize(
+    ("container", "rating"),
+    [
+        (jr.struct("rating"), c("x").struct.field("rating")),
+        (jr.struct(inner=jr.struct("rating")), c("x").struct.field("inner").struct.field("rating")),
+        (jr.coalesce("all", "all"), c("x").list.get(0)),
+    ],
+)
+@pytest.mark.parametrize("is_sorted", [False, True])
+def test_float32_survives_in_a_computed_container(container: Any, rating: Any, is_sorted: bool) -> None:
+    schema = pa.schema({"id": pa.int64(), "rating": pa.float32(), "all": pa.list_(pa.float32())})
+    rows = jr.from_arrow(pa.table([[2], [4.7], [[4.7]]], schema=schema)).union(IDS)
+    if is_sorted:
+        rows = rows.sort("id")
+
+    matching = rows.select("id", x=container).sort("id").filter(rating == 4.7)
+    assert matching.map(has_plain_values).collect(inline=True) == [True]
+
+
 def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
     types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "+02:00"), "x": pa.float32()}
     table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
