@@ -211,7 +211,8 @@ class RecordPlanner:
                 typed = iter(self._with_known_types(key.expressions, source))
                 fields = tuple(next(typed) if isinstance(field, Expression) else field for field in key.fields)
                 method = self._call_name(node, key.method)
-                key = replace(key, fields=fields, method=method, mark_depth=self.types.mark_depth(node))
+                mark_depth = max(self.types.mark_depth(source), self.types.mark_depth(node))
+                key = replace(key, fields=fields, method=method, mark_depth=mark_depth)
                 holder = replace(holder, **{name: key})
         return holder
 

@@ -89,7 +89,9 @@ def unmarked_record(record: object, depth: int) -> object:
     """Return a record with ordinary floats. `depth` is the length of the longest path to a mark."""
     if type(record) is dict and (depth > 1 or Float32 in map(type, record.values())):
         return _unmarked(record, depth)
-    return record
+
+    # A join gives pairs if the records of one side are not rows.
+    return _unmarked(record, depth) if type(record) is tuple else record
 
 
 def on_unmarked_records(call: Callable[[object], object], depth: int) -> Callable[[object], object]:

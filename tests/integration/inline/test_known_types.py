@@ -199,6 +199,14 @@ def test_float32_survives_in_a_computed_container(container: Any, rating: Any, i
     assert matching.map(has_plain_values).collect(inline=True) == [True]
 
 
+def test_joins_by_a_function_hide_marked_floats() -> None:
+    rows = RATINGS.union(IDS).sort("id")
+    pairs = rows.join(jr.from_items(["text"]), has_plain_values)
+
+    assert pairs.map(has_plain_values).collect(inline=True) == [True, True]
+    assert RATINGS.join(rows, has_plain_values, how="semi").count(inline=True) == 1
+
+
 def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
     types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "+02:00"), "x": pa.float32()}
     table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
