@@ -92,6 +92,6 @@ def test_collect_asks_for_an_output_if_no_worker_sees_the_temporary_directory(
     numbers = from_items([1, 2])
     with cluster_on([f"hostname d1 && mount -t tmpfs none {disk}"]) as cluster, monkeypatch.context() as patch:
         patch.setattr(tempfile, "tempdir", str(disk))
-        with pytest.raises(SpecError, match=r"collect\(\), take\(\) and count\(\) .* output="):
+        with pytest.raises(SpecError, match=r"collect\(\), materialize\(\) .* output="):
             numbers.collect(cluster=cluster.directory)
         assert numbers.collect(cluster=cluster.directory, output=tmp_path / "shared") == [1, 2]
