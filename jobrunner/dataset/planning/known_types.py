@@ -13,15 +13,14 @@ from jobrunner.dataset.operators import ToTypedRows
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.float_marks import FieldPath, float32_paths
 from jobrunner.dataset.records.known_types import (
     CheckZones,
-    FieldPath,
     MarkFloats,
     MixedInColumn,
     ToKnownTypes,
     ToMarkedRows,
     UnmarkFloats,
-    float32_paths,
 )
 
 # The values of these types get them again without help.

@@ -18,7 +18,7 @@ from jobrunner.dataset.expressions.tree import Expression, columns_in, field_pat
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, row_or_pair
 from jobrunner.dataset.plan import Projection
-from jobrunner.dataset.records.known_types import marked_items
+from jobrunner.dataset.records.float_marks import marked_items
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal

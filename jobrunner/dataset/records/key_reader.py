@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical
 from jobrunner.dataset.plan import Key
-from jobrunner.dataset.records.known_types import on_unmarked_records
+from jobrunner.dataset.records.float_marks import on_unmarked_records
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.errors import Fatal

@@ -4,105 +4,32 @@ Usually the plan knows a field's type, and expressions read it as a `KnownColumn
 suffix or `map_batches`, only the job finds out where a value came from. A float32 is then marked as a `Float32`.
 """
 
-from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import reduce
-from math import isnan
 from typing import Any, NamedTuple
 
-from jobrunner.data.columns.fields import Float32, as_row
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.operators import Filter, Operator, ToTypedRows, copied_chunks
+from jobrunner.dataset.records.float_marks import (
+    FieldPath,
+    float32_paths,
+    marked_records,
+    on_unmarked_records,
+    unmarked_record,
+)
 from jobrunner.support.errors import Fatal
-
-# A column's name, and then those of struct fields. It passes through lists.
-FieldPath = tuple[str, ...]
-
-
-def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:
-    """Yield the paths of the float32 values in the field at `path`, and those of lists of such values."""
-    data_type = arrow_types.value_type(data_type)
-    if data_type == pa.float32():
-        yield path
-    elif pa.types.is_struct(data_type):
-        for field in data_type:
-            yield from float32_paths(field.type, (*path, field.name))
-    elif arrow_types.is_list(data_type):
-        yield from float32_paths(data_type.value_type, path)
-
-
-def _marked_value(value: Any) -> Any:
-    if type(value) is list:
-        return arrow.Float32List(value) if float in map(type, value) else list(map(_marked_value, value))
-    return Float32(value) if type(value) is float else value
-
-
-def marked_items(values: Iterable[object]) -> Iterable[object]:
-    """Return the items of a list, which are marked if it is a float32 vector."""
-    if type(values) is not arrow.Float32List:
-        return values
-
-    # A function may have changed the items.
-    return [Float32(item) if type(item) is float and _fits_float32(item) else item for item in values]
-
-
-def _fits_float32(value: float) -> bool:
-    return array("f", [value])[0] == value or isnan(value)
-
-
-def _marked(record: Any, names: Sequence[str]) -> Any:
-    if type(record) is not dict:
-        return record
-    return record | {name: _marked_value(record[name]) for name in names if name in record}
-
-
-def marked_at(value: Any, path: FieldPath) -> Any:
-    """Return a copy of a value in which the floats at `path` are marked."""
-    if not path:
-        return _marked_value(value)
-    if type(value) is list:
-        return [marked_at(item, path) for item in value]
-    if type(value) is dict and path[0] in value:
-        return value | {path[0]: marked_at(value[path[0]], path[1:])}
-    return value
-
-
-def _marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> Iterator[Any]:
-    names = [path[0] for path in paths if len(path) == 1]
-    nested_paths = [path for path in paths if len(path) > 1]
-    return (reduce(marked_at, nested_paths, _marked(record, names)) for record in records)
-
-
-def _unmarked(value: Any, depth: int) -> Any:
-    if depth and type(value) is dict:
-        return {name: _unmarked(item, depth - 1) for name, item in value.items()}
-    if depth and type(value) in (list, tuple):
-        return type(value)(_unmarked(item, depth) for item in value)
-    return float(value) if type(value) is Float32 else value
-
-
-def unmarked_record(record: object, depth: int) -> object:
-    """Return a record with ordinary floats. `depth` is the length of the longest path to a mark."""
-    if type(record) is dict and (depth > 1 or Float32 in map(type, record.values())):
-        return _unmarked(record, depth)
-
-    # A join gives pairs if the records of one side are not rows.
-    return _unmarked(record, depth) if type(record) is tuple else record
-
-
-def on_unmarked_records(call: Callable[[object], object], depth: int) -> Callable[[object], object]:
-    return lambda record: call(unmarked_record(record, depth))
 
 
 class MarkFloats(Operator, frozen=True):
     paths: tuple[FieldPath, ...]
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return _marked_records(items, self.paths)
+        return marked_records(items, self.paths)
 
 
 class ToMarkedRows(ToTypedRows, frozen=True):
@@ -113,7 +40,7 @@ class ToMarkedRows(ToTypedRows, frozen=True):
     def _rows(self, batch: "pa.RecordBatch") -> list[dict[str, object]]:
         rows = super()._rows(batch)
         paths = [path for path in float32_paths(pa.struct(batch.schema), ()) if len(path) <= self.depth]
-        return list(_marked_records(rows, paths)) if paths else rows
+        return list(marked_records(rows, paths)) if paths else rows
 
 
 class UnmarkFloats(Operator, frozen=True):

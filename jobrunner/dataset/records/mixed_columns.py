@@ -35,7 +35,7 @@ from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
 from jobrunner.data.columns.rows import capture_rows, column_of
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.dataset.records.known_types import float32_paths, marked_at
+from jobrunner.dataset.records.float_marks import float32_paths, marked_at
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
 from jobrunner.support.errors import Fatal
 
