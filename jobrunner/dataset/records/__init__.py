@@ -8,6 +8,7 @@
     chunks         the batches of records on which expressions run
     mixed_columns  the fields of a chunk that expressions read, as Arrow arrays
     evaluation     dividing a chunk by the types of those fields
+    known_types    keeping the types of columns among Python values, with the help of `float_marks`
 
 Rows give the same values in the same order here as they do in Arrow columns. No result may depend on which records
 share a task or a chunk.
