@@ -62,7 +62,7 @@ class TypeKeeper:
         return branch.then(CheckZones(zones, edge.node.call.method)) if zones else branch
 
     def has_marks(self, node: Node) -> bool:
-        return node in self._depths
+        return self.mark_depth(node) > 0
 
     def mark_depth(self, node: Node) -> int:
         """Return the length of the longest path to a mark in a node's records, or 0 if they have none."""

@@ -12,6 +12,8 @@ from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
 # A column's name, and then those of struct fields. It passes through lists.
 FieldPath = tuple[str, ...]
 
+_MAY_HOLD_MARKS = frozenset({Float32, dict, list, tuple})
+
 
 def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:
     """Yield the paths of the float32 values in the field at `path`, and those of lists of such values."""
@@ -70,7 +72,7 @@ def marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> Ite
 def _unmarked(value: Any, depth: int) -> Any:
     if depth and type(value) is dict:
         return {name: _unmarked(item, depth - 1) for name, item in value.items()}
-    if depth and type(value) in (list, tuple):
+    if depth and type(value) in (list, tuple) and not _MAY_HOLD_MARKS.isdisjoint(map(type, value)):
         return type(value)(_unmarked(item, depth) for item in value)
     return float(value) if type(value) is Float32 else value
 
