@@ -298,7 +298,8 @@ class _StagePlanner:
         self._regrouped = self._find_regrouped(formats)
 
     def plan(self) -> list[StagePlan]:
-        specs = list(_with_offsets([*map(self._stage_plan, self._graph.stages), *self._side_plans()]))
+        main_plans = list(map(self._stage_plan, self._graph.stages))
+        specs = list(_with_offsets([*main_plans, *self._side_plans(main_plans)]))
         check_graph(specs)
         rules = balancing_rules(
             self._graph,
@@ -391,17 +392,18 @@ class _StagePlanner:
             batch_partitions=self._consumer_tasks(stage) if stage.stores_batches else 0,  # Arrow batches, not pairs.
         )
 
-    def _side_plans(self) -> Iterator[StagePlan]:
-        for position, stage in enumerate(self._graph.stages):
-            if stage.name in self._regrouped:
-                yield self._side_plan(stage, position, "write", tasks=self._tasks[stage.name], output=stage.output)
-        output = next(iter(self._graph.named_outputs), MAIN_OUTPUT)
-        for position, stage in enumerate(self._graph.stages):
-            if tasks := self._side_partitions(stage):
-                yield self._side_plan(stage, position, "named", tasks=tasks, output=output)
+    def _side_plans(self, main_plans: list[StagePlan]) -> Iterator[StagePlan]:
+        for position, stage in enumerate(main_plans):
+            if stage.regroup_bytes:
+                yield self._side_plan(stage, position, "write", tasks=stage.regroup_writers, output=stage.output)
 
-    def _side_plan(self, parent: Stage, position: int, suffix: str, *, tasks: int, output: str) -> StagePlan:
-        prefix = parent.name
+        output = next(iter(self._graph.named_outputs), MAIN_OUTPUT)
+        for position, stage in enumerate(main_plans):
+            if stage.side_partitions:
+                yield self._side_plan(stage, position, "named", tasks=stage.side_partitions, output=output)
+
+    def _side_plan(self, parent: StagePlan, position: int, suffix: str, *, tasks: int, output: str) -> StagePlan:
+        prefix: str = parent.name
         if len(prefix) > _NAME_CHARS_MAX:
             prefix = str(position)
         return StagePlan(
@@ -409,7 +411,7 @@ class _StagePlanner:
             kind=TaskKind.REDUCE,
             tasks=tasks,
             final=True,
-            edges=(Edge(StageName(parent.name), EdgeKind.SHUFFLE),),
+            edges=(Edge(parent.name, EdgeKind.SHUFFLE),),
             output=output,
             is_side=True,
             resources=self._resources,

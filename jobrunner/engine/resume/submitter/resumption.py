@@ -446,8 +446,10 @@ def _limit_parts(parts: dict[str, str]) -> dict[str, str]:
 def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:
     shuffle = stage.shuffle
     fields = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
+    writers = fields.pop("regroup_writers")
     parts = {
         "the place of the stage in the job": digest(fields),
+        "the number of writers": digest(writers),
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
