@@ -124,9 +124,6 @@ def _store(
         if writer.empty and not has_side_rows:
             return NO_ROWS
 
-        # A BatchWriter stores its headers itself.
-        if stage.header_partitions and isinstance(writer, MapOutputWriter):
-            side_partitions.insert(0, writer.headers)
         summary = writer.finish(runner.tally, input_digest, side_partitions)
 
     # Raises if a partition function has tried to write to a named output.
@@ -184,6 +181,7 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         cuts=cuts,
         groups=GroupIterator(StepTimer(task.progress)),
         has_headers=traits_of(code.reduce).takes_headers,
+        header_partitions=stage.header_partitions,
     )
 
 

@@ -145,6 +145,7 @@ class MapOutputWriter:
         cuts: Sequence[bytes] | None = None,
         groups: GroupIterator | None = None,
         has_headers: bool = False,
+        header_partitions: int = 0,
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
@@ -152,7 +153,8 @@ class MapOutputWriter:
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
         after the first) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers do
         not group the pairs, so equal keys such as 1 and 1.0 keep their own forms. `groups` feeds each key's values
-        to a combine function. With `has_headers`, rows with the key None (headers) go to every reducer.
+        to a combine function. With `has_headers`, rows with the key None (headers) go to every reducer,
+        and to the `header_partitions` that follow the reducers' partitions.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch = Path(scratch_dir)
@@ -164,6 +166,7 @@ class MapOutputWriter:
         self._partition_fn = partition_fn
         self._cuts = cuts
         self._has_headers = has_headers
+        self._header_partitions = header_partitions
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
 
         self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for pending rows.
@@ -180,7 +183,7 @@ class MapOutputWriter:
         self._is_ended = False
         self._pending: list[pa.RecordBatch] = []  # Combined but unsorted.
         self._pending_bytes = 0
-        self.headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
+        self._headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
         self._spills: list[_Spill] = []
         self._heavy_hitters = HeavyHitters()
 
@@ -264,7 +267,7 @@ class MapOutputWriter:
         if self._has_headers:
             is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
             if is_header.true_count:
-                self.headers.append(rows.filter(is_header))
+                self._headers.append(rows.filter(is_header))
                 rows = rows.filter(pc.invert(is_header))
             if not len(rows):
                 return
@@ -304,7 +307,7 @@ class MapOutputWriter:
     @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
-        return not (self._pending or self.headers or self._spills)
+        return not (self._pending or self._headers or self._spills)
 
     def _spill(self) -> None:
         """Spill the pending rows to the scratch directory, as one sorted run per reducer."""
@@ -395,7 +398,7 @@ class MapOutputWriter:
         """Merge all rows into the block file and rename it into place. The file is not synced.
 
         The file also stores `input_digest` and the counters and notes from `tally`, called after all user code has run.
-        `side_partitions` (headers and rows of named outputs) follow the reducers' partitions and are not in the digest.
+        `side_partitions` (the rows of named outputs) come last. They and the header partitions are not in the digest.
         """
         self.end()
         reducer = self._combiner.reducer
@@ -420,6 +423,7 @@ class MapOutputWriter:
         if self._partitioner is not None:
             self._partitioner.close()
 
+        header_partitions = [self._headers] * self._header_partitions
         summary = write_partitions(
             self._path,
             self._final_partitions(partitioned),
@@ -428,18 +432,18 @@ class MapOutputWriter:
             token=self._token,
             input_digest=input_digest,
             tally=tally,
-            side_partitions=side_partitions,
+            side_partitions=[*header_partitions, *side_partitions],
             keys=self._heavy_hitters.heaviest(),
         )
 
         for spill in self._spills:
             spill.path.unlink(missing_ok=True)
-        rows = summary.rows - self._reducers * sum(map(len, self.headers))
+        rows = summary.rows - self._reducers * sum(map(len, self._headers))
         return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
 
     def _final_partitions(self, pending: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
         """Yield the sorted batches of each reducer, or a PartitionSpan for several consecutive reducers."""
-        if not (self._spills or self.headers):
+        if not (self._spills or self._headers):
             yield pending.span(range(self._reducers), self._plan)
             return
         for reducers in self._merged_ranges(pending):
@@ -453,11 +457,11 @@ class MapOutputWriter:
             if self._spills:
                 runs = join_small_runs([spill.run(reducers) for spill in self._spills], self._plan)
                 batches = phased("merge", merge_all([*runs, newest], self._plan, self._scratch, self._combiner.reducer))
-            yield chain(self.headers, batches)
+            yield chain(self._headers, batches)
 
     def _merged_ranges(self, pending: _PartitionedRows) -> Iterator[range]:
         """Divide the reducers into ranges of up to about one batch of rows. A larger reducer gets its own range."""
-        if self.headers:
+        if self._headers:
             yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
             return
         row_bytes = rows_bytes(pending.rows) // max(len(pending.rows), 1)
