@@ -11,8 +11,8 @@ The state is hashed in parts of bounded size, so that no check blocks a master f
 
     all state other than jobs ─► job ─► job ─► ...      a part has about PART_ROWS rows (tasks, locks, keys, ...)
 
-A new field of a job or a stage is hashed automatically. Other state must be listed here. Blobs are represented by their
-hashes. corruption_monitor.py does the I/O.
+A new field is hashed automatically. One that may differ between healthy masters, such as a cache, must be private or
+excluded here. Blobs are represented by their hashes. corruption_monitor.py does the I/O.
 """
 
 import hashlib
@@ -43,6 +43,9 @@ _LARGE_STAGE_FIELDS = {*_COLUMNS, *_BY_PARTITION, "spec", "reopened", "runs", "i
 _LARGE_JOB_FIELDS = {"submit", "stages", "commit_stages", "tally", "unsuccessful", "history", "exclusions", "losses"}
 _STAGE_FIELDS = [name for name in StageRecord.__struct_fields__ if name not in _LARGE_STAGE_FIELDS]
 _JOB_FIELDS = [name for name in JobRecord.__struct_fields__ if name not in _LARGE_JOB_FIELDS]
+
+_STATE_TABLES = {"jobs", "active", "blobs", "assigned", "event_log", "sessions", "locks", "service"}
+_DERIVED_STATE_FIELDS = {"at_ms", "queued", "setup_queues", "started"}
 
 # The cost of hashing one item of each type, relative to one task row of a stage.
 _CLUSTER_COST = 256
@@ -114,7 +117,9 @@ def _blocks(state: MasterState, source: str) -> Iterator[_HashBlock]:
     yield _block(service.names.locks.items(), _LOCK_COST)
     yield _block(service.names.of_client.items(), _LOCK_COST)
     yield _block(service.keys.items.items(), _ITEM_COST)
+    yield _block(service.keys.of_client.items(), _LOCK_COST)
     yield _block(service.keys.history, _ITEM_COST)
+    yield _block(state.event_log.events, _EVENT_COST)
 
 
 def _block(rows: Collection[object], cost: int) -> _HashBlock:
@@ -123,20 +128,28 @@ def _block(rows: Collection[object], cost: int) -> _HashBlock:
 
 
 def _cluster_fields(state: MasterState) -> object:
-    sessions = state.sessions
-    locks = state.locks
+    """Return the state that no other block covers."""
     service = state.service
-    keys = service.keys
-    names = service.names
+    tokens_by_session = {session: list(tokens) for session, tokens in state.assigned.by_session.items()}
     return (
-        state.level, state.epoch, locks.last_token, list(state.jobs), list(state.active),
-        list(sessions.live.values()), list(sessions.by_directory.items()), list(sessions.lost.items()),
-        list(sessions.draining.items()),
-        [(session, list(tokens)) for session, tokens in state.assigned.by_session.items()], list(locks.paths.items()),
-        list(state.ended_counts.items()), state.blobs.names(), service.limits, list(service.clients.by_key.items()),
-        service.clients.version, list(names.delayed.items()), names.forced, keys.revision, keys.bytes,
-        keys.history_bytes, keys.compacted, state.outbox, state.totals, state.external_locks,
-    )  # fmt: skip
+        _public_fields(state, without=_STATE_TABLES | _DERIVED_STATE_FIELDS),
+        list(state.jobs),
+        list(state.active),
+        state.blobs.names(),
+        tokens_by_session,
+        msgspec.structs.replace(state.event_log, events=[]),
+        _public_fields(state.sessions),
+        _public_fields(state.locks, without={"winners"}),
+        _public_fields(service, without={"clients", "names", "keys"}),
+        _public_fields(service.clients, without={"live"}),
+        _public_fields(service.keys, without={"items", "of_client", "history"}),
+        # `granted` is not in a snapshot.
+        _public_fields(service.names, without={"locks", "of_client", "granted"}),
+    )
+
+
+def _public_fields(table: object, *, without: Collection[str] = ()) -> list[object]:
+    return [value for name, value in vars(table).items() if name not in without and not name.startswith("_")]
 
 
 def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:

@@ -1,6 +1,7 @@
 """The corruption check, which compares state hashes in bounded chunks and stops a diverged master."""
 
 from itertools import pairwise
+from operator import attrgetter
 
 import msgspec
 import pytest
@@ -72,6 +73,23 @@ def test_change_in_the_retry_state_of_a_task_is_detected(field: str) -> None:
     state = state_with_tasks(3)
     before = walk(state, 64)
     getattr(state.jobs[JobId("j-1")].stages[StageName("map")], field)[1] = "corrupt"
+    assert walk(state, 64) != before
+
+
+@pytest.mark.parametrize(
+    ("table", "field"),
+    [
+        ("event_log", "events"),
+        ("event_log", "independent_losses_ms"),
+        ("service.keys", "of_client"),
+        ("service.keys", "revision"),
+        ("sessions", "a_future_field"),
+    ],
+)
+def test_change_outside_the_jobs_is_detected(table: str, field: str) -> None:
+    state = state_with_tasks(3)
+    before = walk(state, 64)
+    setattr(attrgetter(table)(state), field, {"corrupt": 1})
     assert walk(state, 64) != before
 
 
