@@ -15,7 +15,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pytest
@@ -117,6 +117,19 @@ def test_contract_rejects_a_faulty_format(
     monkeypatch.setattr(LanceSnapshot, fault, commit_rows_on_latest if fault == "commit" else lambda *arguments: None)
     with pytest.raises(AssertionError, match=r"has the rows|mark was lost"):
         check_table_commits(plugin.Lance(), (f"{tmp_path}/{number}" for number in count()), lance_rows)
+
+
+def test_footer_reader_gets_the_whole_file(plugin: Any, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_footer = plugin.LanceSink.read_footer
+    positions = set()
+
+    def note_position(sink: connectors.TableSink, url: str, stream: BinaryIO) -> connectors.FileFooter:
+        positions.add(stream.tell())
+        return read_footer(sink, url, stream)
+
+    monkeypatch.setattr(plugin.LanceSink, "read_footer", note_position)
+    jr.from_items(ROWS).write(table, "lance", mode="overwrite")
+    assert positions == {0}
 
 
 def test_plugin_uses_only_public_names() -> None:

@@ -388,7 +388,7 @@ class BaseTableSink(DataSink):
         raise NotImplementedError
 
     def read_footer(self, url: str, stream: BinaryIO) -> FileFooter:
-        """Describe the data file at `url`, which is open as `stream`, so that it can be checked before the commit."""
+        """Describe the data file at `url`, so that it can be checked before the commit. `stream` is at its start."""
         raise NotImplementedError
 
     def stored_type(self, data_type: pa.DataType) -> pa.DataType:
