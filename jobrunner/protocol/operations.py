@@ -51,6 +51,7 @@ def _merge_stages(name: str, members: Sequence[StageStatus]) -> StageStatus:
         functions=tuple(function for stage in members for function in stage.functions),
         resources=members[0].resources,
         filtered_rows=sum(stage.filtered_rows for stage in members),
+        skipped_files=sum(stage.skipped_files for stage in members),
     )
 
 

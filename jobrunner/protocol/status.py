@@ -125,7 +125,8 @@ class StageStatus(Value, frozen=True):
 
     `operation` names the operations of a dataset that the stage serves, alone or with others. It is null for a `Job`.
     `resources` is the request of each task. `filtered_rows` counts the rows that the key filters of joins have
-    removed after they were read. `seconds` is the time that its finished tasks took together.
+    removed after they were read, and `skipped_files` the files that they ruled out by their partition values.
+    `input_bytes` includes what a reader skips. `seconds` is the time that its finished tasks took together.
     """
 
     name: StageName
@@ -149,13 +150,21 @@ class StageStatus(Value, frozen=True):
     resources: TaskResources = TaskResources()
     filtered_rows: int = 0
     seconds: float = 0.0
+    skipped_files: int = 0
 
 
 def describe_totals(stage: StageStatus) -> str:
     """Describe what the finished tasks have read of the job's input, and what they have written."""
     written = f"wrote {counted(stage.rows or 0, 'row')}, {stage.bytes or 0} bytes"
+
+    savings = []
+    if stage.skipped_files:
+        savings.append(f"skipped {counted(stage.skipped_files, 'file')}")
     if stage.filtered_rows:
-        written = f"key filters removed {counted(stage.filtered_rows, 'row')}; {written}"
+        savings.append(f"removed {counted(stage.filtered_rows, 'row')}")
+    if savings:
+        written = f"key filters {' and '.join(savings)}; {written}"
+
     if stage.input_rows:
         return f"read {counted(stage.input_rows or 0, 'row')}, {stage.input_bytes or 0} bytes; {written}"
     return written
@@ -189,6 +198,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         input_rows=totals.input_rows,
         input_bytes=totals.input_bytes,
         filtered_rows=totals.filtered_rows,
+        skipped_files=totals.skipped_files,
         functions=functions,
         seconds=sum(us for phase, us in totals.phase_us.items() if phase != INSTALL_PHASE) / 1e6,
     )

@@ -32,6 +32,7 @@ from jobrunner.support.spec.file_counts import (
     FILTERED,
     JOB_FILES_MAX,
     ROWS_TO_WRITE,
+    SKIPPED_FILES,
     UNREADABLE,
     count_file,
     too_many_bad_records,
@@ -85,6 +86,7 @@ class StageTally(msgspec.Struct, array_like=True):
     dismissed: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
     filtered_rows: int = 0  # Rows dropped early because their key cannot match in a join.
+    skipped_files: int = 0  # Files not opened for the same reason.
 
     def add_first_run(self, notes: AttemptNotes) -> None:
         """Add the timings and reuse counts of a task's first finished attempt. Reruns do not change them."""
@@ -232,6 +234,7 @@ class JobTally(msgspec.Struct, array_like=True):
         stage.input_rows += counters.get("input.records", 0)
         stage.input_bytes += counters.get("input.bytes", 0)
         stage.filtered_rows += counters.get(FILTERED, 0)
+        stage.skipped_files += counters.get(SKIPPED_FILES, 0)
 
         for number, records in counts.records.items():
             total = self.calls.setdefault(names[number], CallCounts())

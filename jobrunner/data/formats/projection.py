@@ -108,7 +108,10 @@ class _NarrowedFileSource(FileSource):
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         if self._is_excluded(byte_range):
+            if byte_range.start == 0:
+                planning_of(byte_range.context).hints.skipped_files += 1
             return _NoRecords()
+
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
         reader = open_range(self.format.format, msgspec.structs.replace(byte_range, context=context))
         return _ConformingReader(

@@ -525,10 +525,7 @@ class TablePlanner:
             filter_operator = ApplyKeyFilter(
                 node.columns, node.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
             )
-            shown_note = note
-            if prunes and receiver.scan is not None:
-                shown_note += " (the files and bytes read include any that it skips)"
-            branches.append(replace(receiver, notes=(*receiver.notes, shown_note)).then(filter_operator))
+            branches.append(replace(receiver, notes=(*receiver.notes, note)).then(filter_operator))
         return replace(table, branches=branches)
 
     def _join(

@@ -22,6 +22,9 @@ BAD_RECORDS_KEPT = "input.bad_records_kept"
 # Rows dropped before a join, because the other side lacks their keys.
 FILTERED = "join.filtered_rows"
 
+# Files that were not opened, because the other side of a join lacks their partition values.
+SKIPPED_FILES = "join.skipped_files"
+
 ROWS_TO_WRITE = "output.rows_to_write"  # Counted only if the output requires a minimum of rows (`min_rows`).
 # Only a merge into a table sets the following counters, which the run report reads.
 INSERTED = "output.inserted"

@@ -156,6 +156,23 @@ def test_range_skips_files(format: str) -> None:
     assert counters["input.records"] < 300 or format == "csv"
 
 
+@pytest.mark.parametrize("format", ["parquet", "delta"])
+@pytest.mark.parametrize("mappers", [1, 16])
+def test_each_skipped_file_is_counted_once(format: str, mappers: int) -> None:
+    if format == "parquet":
+        pq.write_to_dataset(ITEMS.append_column("k", [[*range(250)] * 4]), "items", ["part"], row_group_size=50)
+        # The plan already rules out the first row groups of each file.
+        items = jr.read_parquet("items").filter(c("k") >= 100)
+    else:
+        jr.from_arrow(ITEMS).write_delta("items", partition_by=["part"], inline=True, mappers=1)
+        items = jr.read_delta("items")
+
+    joined = items.join(jr.from_arrow(pa.table({"part": [2]})), "part")
+    _, counters = run(joined, mappers=mappers)
+    assert counters["join.skipped_files"] == 3
+    assert "key filters skipped 3 files;" in joined.explain()
+
+
 @pytest.mark.parametrize(
     "step",
     [

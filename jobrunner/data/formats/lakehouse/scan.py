@@ -247,6 +247,9 @@ def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
     for key_range in hints.key_ranges:
         kind = split.scan.stored_schema.field(key_range.column).type
         files = [file for file in files if not _is_partition_outside(file, key_range, kind)]
+    if split.shard == 0:
+        hints.skipped_files += len(split.scan.files) - len(files)
+
     with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
             try:
