@@ -40,6 +40,18 @@ def make_certificates(directory: Path) -> Certificates:
         return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
     def certificate_pem(name: str, key: ec.EllipticCurvePrivateKey) -> bytes:
+        is_ca = key is ca_key
+        usage = x509.KeyUsage(
+            digital_signature=True,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            key_cert_sign=is_ca,
+            crl_sign=is_ca,
+            encipher_only=False,
+            decipher_only=False,
+        )
         certificate = (
             x509.CertificateBuilder()
             .subject_name(common_name(name))
@@ -49,8 +61,12 @@ def make_certificates(directory: Path) -> Certificates:
             # Allow for clock skew.
             .not_valid_before(now - timedelta(days=1))
             .not_valid_after(now + timedelta(days=VALIDITY_DAYS))
-            .add_extension(x509.BasicConstraints(ca=name == ca_name, path_length=None), critical=True)
+            .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)
+            # RFC 5280 requires these three, and Python 3.13 and later enforce that by default.
+            .add_extension(usage, critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
             .sign(ca_key, hashes.SHA256())
         )
         return certificate.public_bytes(serialization.Encoding.PEM)

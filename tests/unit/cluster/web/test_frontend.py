@@ -176,6 +176,7 @@ def test_half_replaced_certificate_leaves_the_old_one_in_use(tmp_path: Path) -> 
         _load_certificate(context, WebSection(tls_cert=new.cert, tls_key=old.key))
     trusting_old = ssl.create_default_context(cafile=old.ca)
     trusting_old.check_hostname = False
+    trusting_old.verify_flags |= ssl.VERIFY_X509_STRICT
 
     async def main() -> None:
         async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", ssl=context) as server:
