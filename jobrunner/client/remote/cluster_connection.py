@@ -49,7 +49,8 @@ class ClusterConnection:
         self.options = options
         self._connect = connect
         self._limits = limits
-        self._lock = threading.Lock()
+        # Guards the start and the end of the loop. It is reentrant in case Ctrl-C leaves it held: see `_schedule`.
+        self._lock = threading.RLock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._client: MasterClient | None = None
@@ -109,8 +110,7 @@ class ClusterConnection:
         """
         task = BackgroundTask(coroutine)
         try:
-            with self._lock:
-                task.start(self._running_loop(coroutine))
+            self._schedule(coroutine, task.start)
             while not task.is_done:
                 task.wait(_SIGNAL_POLL_S)
         except BaseException:
@@ -121,31 +121,48 @@ class ClusterConnection:
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> "BackgroundTask[T]":
         """Start a coroutine in the loop's thread. Raises Unavailable after `close`."""
         task = BackgroundTask(coroutine)
-        with self._lock:
-            task.start(self._running_loop(coroutine))
+        self._schedule(coroutine, task.start)
         return task
 
-    def _running_loop(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.AbstractEventLoop:
-        """Return the loop, starting it if needed. The caller must hold `_lock`.
+    def _schedule(self, coroutine: Coroutine[Any, Any, Any], start: Callable[[asyncio.AbstractEventLoop], T]) -> T:
+        """Call `start`, which hands the coroutine to the loop, and return its result. Raises Unavailable after `close`.
 
-        After `close`, close `coroutine` and raise Unavailable instead.
+        Once the loop runs, this takes no lock. In Python 3.14, Ctrl-C at the start of a `with` block leaves its lock
+        held, which would block the call that kills the interrupted job.
         """
-        if self._closed:
+        try:
+            started = start(self._loop or self._start_loop())
+        except (Unavailable, RuntimeError):
+            # A closed loop raises RuntimeError.
             coroutine.close()
-            raise Unavailable("the client is closed")
-        if self._loop is None:
-            self._loop = new_event_loop()
-            self._thread = threading.Thread(target=_run, args=(self._loop,), name="jobrunner-client", daemon=True)
-            self._thread.start()
-        return self._loop
+            self._refuse_if_closed()
+            raise
+
+        # If `close` begins after this check, its shutdown is queued behind the coroutine, and cancels it.
+        # Otherwise the loop may have stopped, and the caller must not wait for it.
+        if self._closed:
+            raise concurrent.futures.CancelledError
+        return started
+
+    def _start_loop(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            self._refuse_if_closed()
+            if self._loop is None:
+                self._loop = new_event_loop()
+                self._thread = threading.Thread(target=_run, args=(self._loop,), name="jobrunner-client", daemon=True)
+                self._thread.start()
+            return self._loop
+
+    def _refuse_if_closed(self) -> None:
+        if self._closed:
+            raise Unavailable("the client is closed") from None
 
     async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine as `run` does, from another event loop.
 
         Cancelling the caller cancels the coroutine, without waiting for it to finish.
         """
-        with self._lock:
-            future = asyncio.run_coroutine_threadsafe(coroutine, self._running_loop(coroutine))
+        future = self._schedule(coroutine, lambda loop: asyncio.run_coroutine_threadsafe(coroutine, loop))
         return await asyncio.wrap_future(future)
 
     async def request(

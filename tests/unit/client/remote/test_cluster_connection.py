@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.client.remote.cluster_connection import ClusterConnection
+from jobrunner.client.remote.cluster_connection import BackgroundTask, ClusterConnection
 from jobrunner.client.remote.handle import new_job_handle
 from jobrunner.data.storage.options import DEFAULT_STORAGE
 from jobrunner.protocol.client import GetCluster, JobState, WaitJob
@@ -93,15 +93,12 @@ def test_interrupt_between_call_start_and_wait_cancels_call(
     """Otherwise the masters would apply a request that has no caller."""
     begun, cancelled = threading.Event(), threading.Event()
 
-    class Interrupted:
-        """A stand-in for the lock that is held while a call starts."""
+    start = BackgroundTask.start
 
-        def __enter__(self) -> None:
-            pass
-
-        def __exit__(self, *error: object) -> None:
-            assert begun.wait(60)
-            raise KeyboardInterrupt
+    def start_and_interrupt(task: BackgroundTask[None], loop: asyncio.AbstractEventLoop) -> None:
+        start(task, loop)
+        assert begun.wait(60)
+        raise KeyboardInterrupt
 
     async def wait_for_ever() -> None:
         begun.set()
@@ -111,7 +108,7 @@ def test_interrupt_between_call_start_and_wait_cancels_call(
             cancelled.set()
 
     with monkeypatch.context() as patched:
-        patched.setattr(remote, "_lock", Interrupted())
+        patched.setattr(BackgroundTask, "start", start_and_interrupt)
         with pytest.raises(KeyboardInterrupt):
             remote.run(wait_for_ever())
     assert cancelled.wait(60)
