@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, compress, repeat
 from operator import length_hint
-from types import CoroutineType, TracebackType
+from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -58,7 +58,8 @@ _SKIP_HINT = '(on_error="skip" in the source, or --set input.bad_records=skip, d
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
 _BATCH_ATTRIBUTE = "__jobrunner_batch__"
-_UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)
+_UNAWAITED = re.compile("coroutine .* was never awaited")
+_UNAWAITED_FILTER = ("error", _UNAWAITED, RuntimeWarning, None, 0)
 
 # A faster step (the records between two progress reports) doubles the step size.
 _FAST_STEP_S = 0.001
@@ -319,13 +320,15 @@ def detecting_unawaited_coroutines() -> Iterator[None]:
         is_collecting = phase == "start"
 
     def on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
-        coroutine = unraisable.object
-        is_ours = isinstance(coroutine, CoroutineType) and (coroutine.cr_origin is not None or not is_collecting)
-        is_unawaited = is_ours and unraisable.exc_type is RuntimeWarning
-        if not is_unawaited or threading.get_ident() != thread or _is_in_event_loop():
+        # Newer versions of Python do not pass the coroutine, so only the text of the warning describes it.
+        # That text includes an origin if the coroutine was created while the block tracked origins.
+        message, _, origin = str(unraisable.exc_value).partition("\n")
+        is_unawaited = unraisable.exc_type is RuntimeWarning and _UNAWAITED.match(message)
+        is_ours = threading.get_ident() == thread and (origin or not is_collecting)
+        if not is_unawaited or not is_ours or _is_in_event_loop():
             previous_hook(unraisable)
         elif not dropped:
-            dropped.append(str(unraisable.exc_value).splitlines()[0])
+            dropped.append(message)
 
     warnings.filters.insert(0, _UNAWAITED_FILTER)  # type: ignore[attr-defined]
     sys.unraisablehook = on_unraisable
