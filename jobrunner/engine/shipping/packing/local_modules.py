@@ -218,8 +218,9 @@ class _ModuleSearch:
             return None
         try:
             return PathFinder.find_spec(name, package.submodule_search_locations)
-        except KeyError:
-            # For a directory without __init__.py, PathFinder expects the parent in sys.modules.
+        except (KeyError, ModuleNotFoundError):
+            # For a directory without __init__.py, PathFinder expects the parent in sys.modules. The type of its error
+            # depends on the version of Python.
             paths = [os.path.join(directory, child) for directory in package.submodule_search_locations]
             spec = ModuleSpec(name, loader=None)
             spec.submodule_search_locations = list(filter(os.path.isdir, paths))
