@@ -1,9 +1,9 @@
 """The results of one run of a benchmark, and where and when they were measured."""
 
+import datetime
 import os
 import platform
 import re
-from datetime import UTC, date, datetime
 from pathlib import Path
 
 import msgspec
@@ -26,7 +26,7 @@ class Machine(msgspec.Struct, frozen=True):
 
 class Record(msgspec.Struct, frozen=True):
     commit: str
-    date: date
+    date: datetime.date
     machine: Machine
     size: int
     unit: str
@@ -46,7 +46,7 @@ def new_record(benchmark: Benchmark, sides: dict[str, dict[str, str]]) -> Record
         commit += " with changes"
     return Record(
         commit=commit,
-        date=datetime.now(UTC).date(),
+        date=datetime.datetime.now(datetime.UTC).date(),
         machine=_this_machine(),
         size=benchmark.size,
         unit=benchmark.unit,

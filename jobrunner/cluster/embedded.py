@@ -342,7 +342,7 @@ def _supervisor_main(
 
     # SIGINT may have been blocked during startup.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
-    sockets = [command] if fork_server is None else [command, fork_server.socket]
+    sockets = [command] if fork_server is None else [command, fork_server.connection]
     # Do not hold the program's pipes, ports and locks open.
     redirect_to_null_except([sock.fileno() for sock in sockets])
     with gc_paused():

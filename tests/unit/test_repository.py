@@ -109,6 +109,17 @@ def test_value_classes_are_structs(modules: Modules) -> None:
     assert not dataclasses
 
 
+def test_no_field_hides_a_type(modules: Modules) -> None:
+    """Since Python 3.14, the annotation in `date: date` is evaluated late, and then finds the field itself."""
+    classes = [node for nodes in modules.values() for node in nodes if isinstance(node, ast.ClassDef)]
+    for cls in classes:
+        fields = [statement for statement in cls.body if isinstance(statement, ast.AnnAssign)]
+        members = {ast.unparse(field.target) for field in fields}
+        members |= {statement.name for statement in cls.body if isinstance(statement, ast.FunctionDef)}
+        types = {node.id for field in fields for node in ast.walk(field.annotation) if isinstance(node, ast.Name)}
+        assert not members & types, cls.name
+
+
 def test_package_has_no_import_cycle(modules: Modules) -> None:
     """Imports inside functions and for type checkers count too."""
     paths = {

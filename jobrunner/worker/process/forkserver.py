@@ -56,12 +56,12 @@ _AVX_512 = "X86_V4 AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
 class ForkServerHandle(msgspec.Struct, frozen=True):
     """The agent's handle to the base fork server. Any other process that inherits it must call `close`."""
 
-    socket: socket.socket
+    connection: socket.socket
     pid: int
     one_job: bool
 
     def close(self) -> None:
-        self.socket.close()
+        self.connection.close()
 
 
 def start_fork_server(

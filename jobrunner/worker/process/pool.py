@@ -123,7 +123,7 @@ class Pool:
         self._closing = False
         self._one_job = base.one_job  # If set, the spare fork server is not replaced.
         self._base: ChildLink[ipc.FromForkServer] = ChildLink(
-            base.socket, ipc.FromForkServer, self._on_child_message, self._on_base_closed
+            base.connection, ipc.FromForkServer, self._on_child_message, self._on_base_closed
         )
         self._base.send(ipc.AgentHello(os.getpid()))
         self._add_spare_server()
