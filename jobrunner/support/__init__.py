@@ -4,6 +4,7 @@
     settings/            every setting, and its sources and validation
     system/              files, processes and clocks, with all Linux-specific code
     encoding/            checksums and other small encodings
+    annotations          the annotations of users' code, on every version of Python
     errors, ids          the exceptions; the ids of jobs, tasks and attempts
     extras, failpoints   optional dependencies; the places where a test can stop a process
 

@@ -171,6 +171,18 @@ def test_cloudpickle_separates_class_from_its_attributes():
     assert attributes["x"] == 1
 
 
+def test_cloudpickle_lets_a_subclass_reduce_functions():
+    """engine.shipping.bundle"""
+
+    class Replacing(cloudpickle.Pickler):
+        def _dynamic_function_reduce(self, function):
+            return super()._dynamic_function_reduce(lambda: "replaced")
+
+    file = io.BytesIO()
+    Replacing(file).dump(lambda: "original")
+    assert cloudpickle.loads(file.getvalue())() == "replaced"
+
+
 def test_pickle_of_arrow_array_has_null_count_third():
     """engine.shipping.loading.fingerprint"""
     make, (parts,) = pa.array([1, None, None]).__reduce__()

@@ -47,3 +47,56 @@ def test_program_in_a_package(tmp_path: Path, condition: str) -> None:
     subprocess.run([sys.executable, "-m", "shop.daily"], cwd=tmp_path, check=True, timeout=120)
     assert (tmp_path / "receipt").exists()
     assert (tmp_path / "unclosed").read_text() == "flushed"
+
+
+ANNOTATED = """
+import contextlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
+import msgspec
+import jobrunner as jr
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+class Tax(TypedDict):
+    percent: int
+
+@dataclass
+class Price:
+    cents: int
+    tax: Tax
+
+class Pair(NamedTuple):
+    both: {hint}
+
+@dataclass
+class Row:
+    values: {hint}
+
+@contextlib.contextmanager
+def paired(values: {hint}):
+    yield Pair(values)
+
+class Parse:
+    def __init__(self, extra: {hint} = ()):
+        self.extra = extra
+
+    def __call__(self, text: str, unused: {hint} = ()) -> Row:
+        # The annotations decide that the texts become numbers.
+        price = msgspec.convert(dict(cents=text, tax=dict(percent="7")), Price, strict=False)
+        with paired([price.cents, price.tax["percent"]]) as pair:
+            return Row(pair.both)
+
+if {condition}:
+    rows = jr.from_items(["5"]).map(Parse).to_arrow(masters=1).to_pylist()
+    assert rows == [dict(values=[5, 7])], rows
+"""
+
+
+@pytest.mark.parametrize("condition", ["True", "__name__ == '__main__'"], ids=["notebook", "guard"])
+def test_annotations_reach_workers_even_with_undefined_names(tmp_path: Path, condition: str) -> None:
+    hint = "Sequence[int]" if sys.version_info >= (3, 14) else "'Sequence[int]'"
+    program = tmp_path / "program.py"
+    program.write_text(ANNOTATED.format(hint=hint, condition=condition))
+    subprocess.run([sys.executable, program], cwd=tmp_path, check=True, timeout=120)

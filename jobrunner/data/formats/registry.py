@@ -9,7 +9,6 @@ A format's module is imported only when the format is used.
 """
 
 import importlib
-import inspect
 import pickle
 import re
 import sys
@@ -25,6 +24,7 @@ from jobrunner.data.formats.outputs import BadOutput, OutputFormat
 from jobrunner.data.formats.schemas import serialize_schema
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.annotations import signature_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import FormatEntry, OutputPlan
 
@@ -317,7 +317,7 @@ def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:
 def _encode_options(format: object) -> str:
     """Return the attributes named after the constructor's parameters as JSON, or "" if they do not round-trip."""
     try:
-        names = inspect.signature(type(format)).parameters
+        names = signature_of(type(format)).parameters
         options = {name: getattr(format, name) for name in names}
         data = msgspec.json.encode(options)
         decoded = msgspec.json.decode(data)

@@ -30,6 +30,7 @@ from jobrunner.engine.functions.reducers import BuiltinReducer, Count
 from jobrunner.engine.functions.slot_state import slot_state  # What a job keeps in this process between tasks.
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
+from jobrunner.support.annotations import signature_of
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
 from jobrunner.support.system.imports import pa
@@ -369,7 +370,7 @@ def check_constructor(function: object, role: str) -> None:
     try:
         # Some native classes have no signature.
         with suppress(ValueError):
-            inspect.signature(function, follow_wrapped=False).bind()
+            signature_of(function, follow_wrapped=False).bind()
     except TypeError:
         name = function.__name__
         raise SpecError(f"{role}: {name}() needs arguments; pass an object, {name}(...)") from None

@@ -6,15 +6,18 @@ The client builds the bundle and only worker processes open it. It is opaque to 
 import functools
 import io
 import pickle
+import sys
 import weakref
 import zlib
 from collections import ChainMap
 from collections.abc import Callable
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 import msgspec
+
+from jobrunner.support.annotations import annotations_of
 
 if TYPE_CHECKING:
     from jobrunner.engine.graph.stages import StageFunctions
@@ -24,6 +27,16 @@ MAIN_ALIAS = "__jobrunner_main__"
 
 # cloudpickle writes this in place of a file name.
 _NO_FILE = "<dynamic-code>"
+
+_FUNCTION_ATTRIBUTES = (
+    "__name__",
+    "__qualname__",
+    "__module__",
+    "__doc__",
+    "__defaults__",
+    "__kwdefaults__",
+    "__dict__",
+)
 
 
 class JobFunctions(msgspec.Struct, frozen=True):
@@ -119,6 +132,19 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.dispatch_table = REDUCERS
         super().__init__(file)
 
+    def _dynamic_function_reduce(self, function: FunctionType) -> object:
+        """Pickle a copy with evaluated annotations, because cloudpickle fails if they use an undefined name."""
+        copy = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
+        for name, value in function_attributes(function).items():
+            setattr(copy, name, value)
+        return super()._dynamic_function_reduce(copy)
+
+
+def function_attributes(function: FunctionType) -> dict[str, object]:
+    """Return the state of a function, apart from its code, globals and closure."""
+    attributes = {name: getattr(function, name) for name in _FUNCTION_ATTRIBUTES}
+    return attributes | {"__annotations__": annotations_of(function)}
+
 
 def _reduce_code(code: CodeType) -> tuple[Callable[..., CodeType], tuple[Any, ...]]:
     """Preserve the file name, so that tracebacks and pdb show source lines. cloudpickle drops it as of 3.1.3."""
@@ -174,3 +200,13 @@ REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
     },
     cloudpickle.Pickler.dispatch_table,
 )
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, ForwardRef
+
+    def _reduce_forward_reference(reference: ForwardRef) -> tuple[Callable[[str], ForwardRef], tuple[str]]:
+        """Pickle only the text of an annotation. Its state includes the namespaces of its class and module."""
+        constructor = functools.partial(ForwardRef, module=reference.__forward_module__)
+        return constructor, (reference.evaluate(format=Format.STRING),)
+
+    REDUCERS[ForwardRef] = _reduce_forward_reference

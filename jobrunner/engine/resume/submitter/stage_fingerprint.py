@@ -42,7 +42,8 @@ from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_mod
 from jobrunner.engine.shipping.loading.process_settings import read_settings
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
-from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, annotations_of
+from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.support.annotations import annotations_of
 from jobrunner.support.spec.params import Params
 
 # Larger values are not hashed again for each stage.
@@ -332,10 +333,9 @@ class _StageSnapshot(JobSnapshot):
         """Add a class and the globals in its string annotations, which libraries evaluate to convert data."""
         is_new = id(cls) not in self.class_numbers
         super()._add_class(cls)
-        hints = vars(cls).get("__annotations__")
-        if not is_new or not self.is_job_module(cls.__module__) or not isinstance(hints, dict):
+        if not is_new or not self.is_job_module(cls.__module__):
             return
-        words = re.findall(r"\w+", repr([*hints.values()]))
+        words = re.findall(r"\w+", repr([*annotations_of(cls).values()]))
         namespace = vars(sys.modules[cls.__module__])
         words = [word for word in words if id(namespace.get(word, word)) not in self._other_stage_functions]
         self.names |= dict.fromkeys(words)

@@ -8,7 +8,6 @@ their code, defaults and closure, but not their globals.
 import contextlib
 import dis
 import hashlib
-import inspect
 import marshal
 import os
 import sys
@@ -26,6 +25,7 @@ from typing import Any
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name, is_random_generator
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
+from jobrunner.support.annotations import signature_of
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})  # Types without components.
 LARGE_ATOM_BYTES = 1024
@@ -92,9 +92,7 @@ class Fingerprinter:
             parts += [(name, member._value_) for name, member in members.items()]
         elif has_custom_metaclass(cls):  # For example pydantic's, which compiles field defaults.
             with contextlib.suppress(Exception):
-                parts += [
-                    (parameter.name, parameter.default) for parameter in inspect.signature(cls).parameters.values()
-                ]
+                parts += [(parameter.name, parameter.default) for parameter in signature_of(cls).parameters.values()]
                 parts.append(vars(cls).get("model_config"))
 
         for name in _FIELD_LISTS:

@@ -165,7 +165,9 @@ def _user_referents(value: Any, names: set[str]) -> Iterable[object] | None:
 
 
 def _is_generated(code: CodeType) -> bool:
-    return is_installed(code.co_filename) or code.co_qualname.startswith("__create_fn__")
+    """Return whether a method comes from a library, from dataclasses, or from the compiler, for annotations."""
+    is_dataclass_method = code.co_qualname.startswith("__create_fn__")
+    return is_installed(code.co_filename) or is_dataclass_method or code.co_name == "__annotate__"
 
 
 def _is_library_code(value: object) -> bool:

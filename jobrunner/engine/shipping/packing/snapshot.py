@@ -20,6 +20,7 @@ import traceback
 import zlib
 from abc import ABCMeta
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import is_dataclass
 from enum import Enum, EnumType
 from functools import lru_cache, partial
 from itertools import accumulate
@@ -35,6 +36,7 @@ from jobrunner.engine.graph.stages import ROLES, JobDefinition
 from jobrunner.engine.shipping.bundle import (
     CachedFunction,
     CodePickler,
+    function_attributes,
     pickle_code,
     reduce_cached,
     reduce_validated_call,
@@ -65,6 +67,7 @@ from jobrunner.engine.shipping.packing.local_modules import (
     is_loaded_under_alias,
     is_local_module,
 )
+from jobrunner.support.annotations import annotations_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ray_objects import refuse_ray_object
 from jobrunner.support.spec.plan_values import OpaqueSplit
@@ -79,7 +82,6 @@ _READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})
 
 _NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
 _METHODS = (FunctionType, staticmethod, classmethod, property)
-_FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__")
 _CHUNK_BYTES = 1 << 20
 
 logger = logging.getLogger(__name__)
@@ -353,8 +355,16 @@ class JobSnapshot(Fingerprinter):
         internals = {
             name: value
             for name, value in attributes.items()
-            if name != "_abc_impl" and not _is_ordinary_attribute(cls, name, value)
+            if name not in ("_abc_impl", "__annotations_cache__") and not _is_ordinary_attribute(cls, name, value)
         }
+
+        # Python 3.15 generates a dataclass's docstring when it is first read, which must not count as a change.
+        if is_dataclass(cls):
+            internals["__doc__"] = cls.__doc__
+
+        # Since Python 3.14, a function of the class computes its annotations, and cloudpickle drops that function.
+        if annotations := annotations_of(cls):
+            internals["__annotations__"] = annotations
         return internals | {"__qualname__": cls.__qualname__}
 
     # --- pickling ----------------------------------------------------------------------------------------------------
@@ -578,8 +588,7 @@ class _SnapshotPickler(CodePickler):
             module = module_of_globals(value)
             if module is None or module.__name__ not in snapshot.modules:
                 return self._dynamic_function_reduce(value)
-            attributes = {name: getattr(value, name) for name in (*_FUNCTION_ATTRIBUTES, "__dict__")}
-            attributes["__annotations__"] = annotations_of(value)
+            attributes = function_attributes(value)
             arguments = value.__code__, module, value.__closure__
             return restore.make_function, arguments, attributes, None, None, restore.set_attributes
 
@@ -652,14 +661,6 @@ def _reduce_alias(alias: Any) -> tuple[object, ...]:
 
 def _reduce_class(cls: type) -> Any:
     return cloudpickle.cloudpickle._dynamic_class_reduce(cls)
-
-
-def annotations_of(function: FunctionType) -> dict[str, object]:
-    try:
-        return function.__annotations__
-    except Exception:
-        # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
-        return {}
 
 
 def _is_dunder(name: str) -> bool:
