@@ -23,6 +23,7 @@ def new_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         # The other tests would starve Ray's actors.
         patch.setenv("RAY_worker_niceness", "0")
         patch.setenv("RAY_enable_worker_prestart", "0")
+        pytest.importorskip("ray")
         yield
         # Ray's test cluster has set it to the default.
         os.environ.pop("RAY_AUTH_MODE", None)
@@ -30,7 +31,6 @@ def new_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture(scope="package")
 def nodes(new_user: None) -> Iterator[Nodes]:
-    pytest.importorskip("ray")
     nodes = Nodes(3)
     try:
         yield nodes
