@@ -38,8 +38,6 @@ _STORE_LIBRARIES = (
     "pyiceberg.table",
     "sqlalchemy.orm",
 )
-# .ci/run names a file here. The quick tests that pass are added to it, and the run of all tests leaves them out.
-_PASSED_FILE = os.environ.get("JOBRUNNER_PASSED_TESTS")
 _DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "uv")  # In the user's cache directory.
 
 # Longer than a session, because several may run at once.
@@ -171,9 +169,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     _mark_further_cases(items, has_all_cases=not names_cases)
     if _is_quick_run(config):
         items[:] = _quick_tests(items)
-    elif _PASSED_FILE:
-        passed = set(Path(_PASSED_FILE).read_text().splitlines())
-        items[:] = [item for item in items if ascii(item.location) not in passed]
     items.sort(key=order)
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
@@ -213,11 +208,8 @@ def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
-    """Record a quick test that passed. Attach the daemon logs to a test that failed on a cluster that outlives it."""
+    """Attach the daemon logs to a test that failed on a cluster that outlives it."""
     report = yield
-    if _PASSED_FILE and _is_quick_run(item.config) and report.when == "call" and report.passed:
-        with open(_PASSED_FILE, "a") as file:
-            file.write(f"{item.location!a}\n")
     if report.failed:
         fixtures = getattr(item, "funcargs", {}).values()
         for logs in dict.fromkeys(logs for value in fixtures if callable(logs := _logs_of(value))):
