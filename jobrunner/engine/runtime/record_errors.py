@@ -237,20 +237,25 @@ class ErrorGuard:
         assert self._set_up_again is not None
         self.wait_for_calls()
         needs_setup = True
+        failed_again = list[RecordCall]()  # Since the last setup.
         setups = 0
         saved = 0
         for index, failed in reversed(list(enumerate(self._suspended))):
             if failed.error is None:
                 continue
+            needs_setup = needs_setup or any(_may_have_caused(later, failed) for later in failed_again)
             if needs_setup and setups < _SUSPENDED_MIN + saved:
                 self._set_up_again()
                 self._set_up_at = time.monotonic()
+                failed_again.clear()
                 setups += 1
 
             repeated = self._suspended[index] = self._repeat(failed)
             saved += repeated.error is None
             # A new error shows that the slot was broken, and this record may have broken it again.
             needs_setup = repeated.error is not None and summary(repeated.error) != summary(failed.error)
+            if repeated.error is not None:
+                failed_again.append(failed)
 
         futile_setups = slot_state().futile_setups
         futile_setups[self.policy.name] = 0 if saved else futile_setups.get(self.policy.name, 0) + 1
@@ -330,6 +335,12 @@ class ErrorGuard:
         except Exception as error:
             return [], error
         return results, None
+
+
+def _may_have_caused(later: RecordCall, earlier: RecordCall) -> bool:
+    """Return whether the call for a later record may have overtaken another, and broken the slot for it."""
+    assert later.error is not None and earlier.error is not None
+    return later.began_at < earlier.ended_at and summary(later.error) != summary(earlier.error)
 
 
 def _only_row(batch: TracedBatch) -> dict[str, object]:

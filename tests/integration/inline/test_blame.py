@@ -42,6 +42,19 @@ class AsyncSession(Session):
         return super().__call__(row)
 
 
+class OvertakenSession(Session):
+    """The first call for the record 19 waits until a later record has broken the connection."""
+
+    has_waited = False
+
+    async def __call__(self, row):
+        if row["id"] == 19 and not self.has_waited:
+            self.has_waited = True
+            while not self.errors:
+                await asyncio.sleep(0.001)
+        return super().__call__(row)
+
+
 class BatchSession(Session):
     def __call__(self, batch):
         return pa.Table.from_pylist(list(map(super().__call__, batch.to_pylist())))
@@ -58,6 +71,7 @@ class AsyncBatchSession(BatchSession):
         ("map", Session, {}),
         ("map", Session, {"concurrency": 4}),
         ("map", AsyncSession, {"retries": 1, "retry_delay": 0}),
+        ("map", OvertakenSession, {"concurrency": 2}),
         ("map_batches", BatchSession, {"batch_size": 16}),
         ("map_batches", AsyncBatchSession, {"batch_size": 16}),
     ],
