@@ -166,6 +166,7 @@ class SnapshotEncoder:
     def __init__(self) -> None:
         # Entries include the record itself, because a dropped job can be resubmitted under the same id.
         self._encoded_jobs: dict[JobId, tuple[JobRecord, bytes]] = {}
+        self._views: list[memoryview] = []  # Of the stages' columns, which cannot grow while a view exists.
 
     def encode(self, state: MasterState, buffer: bytearray | None = None) -> bytearray:
         """Encode the state into `buffer`, or into a new buffer. The result shares no memory with the state.
@@ -177,7 +178,12 @@ class SnapshotEncoder:
         if buffer is None:
             buffer = bytearray()
         buffer[: _HEADER.size] = _HEADER.pack(_MAGIC, VERSION, state.level)
-        _encoder.encode_into(self._state_image(state), buffer, _HEADER.size)
+        try:
+            _encoder.encode_into(self._state_image(state), buffer, _HEADER.size)
+        finally:
+            # A profiler, or the traceback of a finalizer that ran meanwhile, may keep our frames and their views alive.
+            while self._views:
+                self._views.pop().release()
         return buffer
 
     def _state_image(self, state: MasterState) -> _StateImage:
@@ -209,8 +215,11 @@ class SnapshotEncoder:
 
     def _encoded_job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
         if not job.cleaned_up:
+            image = _job_image(job)
+            for stage in (*image.stages, *image.commit_stages):
+                self._views += [stage.state, *stage.columns]
             # The struct encodes to the same bytes as its Raw form.
-            return cast(msgspec.Raw, _job_image(job))
+            return cast(msgspec.Raw, image)
         if id not in self._encoded_jobs:
             self._encoded_jobs[id] = job, _encoder.encode(_job_image(job))
         return msgspec.Raw(self._encoded_jobs[id][1])

@@ -1,5 +1,7 @@
 """Snapshots are encoded directly from the live state's memory, which keeps changing afterwards."""
 
+import sys
+
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
 from jobrunner.support.ids import JobId, StageName
 from tests.support.masters.fake_cluster import state_with_tasks
@@ -9,7 +11,12 @@ def test_snapshot_is_independent_of_later_state_changes() -> None:
     """A column view that outlived the encoding would block later assignments or alter the snapshot's bytes."""
     state = state_with_tasks(5)
     encoder = SnapshotEncoder()
-    data = encoder.encode(state)
+    kept_frames = []
+    sys.setprofile(lambda frame, event, argument: kept_frames.append(frame))
+    try:
+        data = encoder.encode(state)
+    finally:
+        sys.setprofile(None)
     before = bytes(data)
     table = state.jobs[JobId("j-1")].stages[StageName("map")]
     table.last_token[0] += 1
