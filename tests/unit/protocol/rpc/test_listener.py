@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import os
 import resource
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import aiohttp
 import msgspec
@@ -28,10 +30,12 @@ def hurried(call_timeout_ms: int, settings: Settings = SETTINGS) -> Settings:
 
 @contextlib.contextmanager
 def descriptors(limit: int) -> Iterator[None]:
+    """Allow this many descriptors, in addition to those that the libraries of earlier tests have left open."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, before[1]))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(limit + len(os.listdir("/dev/fd")), before[0]), before[1]))
     try:
-        yield
+        with mock.patch("jobrunner.protocol.rpc.listener.descriptor_limit", return_value=limit):
+            yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
