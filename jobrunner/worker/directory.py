@@ -85,10 +85,11 @@ def open_directory(path: str, cluster_id: str) -> Directory:
     if not os.path.exists(file):
         write_new_identity(path, cluster_id)
 
-    lock = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+    # NFS grants an exclusive lock only on a file that is open for writing.
+    lock = os.open(file, os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
+    except BlockingIOError:
         os.close(lock)
         raise SpecError(f"{path} is in use by another worker process", path=path) from None
 
@@ -131,10 +132,10 @@ def adopt_directory(path: str, cluster_id: str) -> None:
     Raises SpecError if it is in use, or CorruptData if it cannot be read.
     """
     file = os.path.join(path, IDENTITY_FILE)
-    with open(file, "rb") as identity_file:
+    with open(file, "r+b") as identity_file:
         try:
             fcntl.flock(identity_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
+        except BlockingIOError:
             raise SpecError(f"{path} is in use by a worker process", path=path) from None
         try:
             stored = json.loads(identity_file.read())
