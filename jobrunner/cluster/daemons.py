@@ -29,7 +29,7 @@ from jobrunner.master.config import MasterConfig, consensus_settings
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import Capacity
-from jobrunner.support.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
+from jobrunner.support.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError, StorageFailed
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.loader import override_worker, read_settings
 from jobrunner.support.settings.structs import Settings
@@ -371,10 +371,19 @@ def _claim_number(directory: ClusterDir, requested_number: int | None) -> int:
 
 
 def _claim(directory: ClusterDir, number: int) -> bool:
-    """Lock worker-`number`. Return False if another worker or cluster owns it. Raises SpecError."""
+    """Lock worker-`number`. Return False if another worker or cluster owns it.
+
+    Raises StorageFailed, whose exit status makes a supervisor try again: the disk may not be mounted yet.
+    """
     from jobrunner.worker.directory import is_available
 
     path = directory.path / f"worker-{number}"
+    problem = f"cannot use {path} as a worker's directory"
+    if path.is_symlink() and not path.exists():
+        raise StorageFailed(f"{problem}: it links to {path.readlink()}, which does not exist; mount its disk")
+    if path.is_dir() and not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+        raise StorageFailed(f"{problem}: no permission to write there; mount its disk, and chown it to this user")
+
     try:
         path.mkdir(mode=0o700, exist_ok=True)
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -383,7 +392,7 @@ def _claim(directory: ClusterDir, number: int) -> bool:
             if is_available(str(path), directory.cluster_id):
                 return True
     except OSError as error:
-        raise SpecError(f"cannot use {path} as a worker's directory: {error.strerror}") from None
+        raise StorageFailed(f"{problem}: {error.strerror}") from None
     os.close(descriptor)
     return False
 
