@@ -1,13 +1,12 @@
 """`verify`, `recover` and `gc` for every kind of output. Storage errors are raised as SpecError."""
 
-import os
 from collections.abc import Container
 
 from jobrunner.commit.reader import VerifyReport
 from jobrunner.commit.recovery import Leftover, RecoveryResult
 from jobrunner.commit.registry import committer_at
-from jobrunner.data.storage.filesystem import storage_errors
-from jobrunner.data.storage.urls import is_local, local_path
+from jobrunner.data.storage.filesystem import is_directory, storage_errors
+from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import SpecError
 
 
@@ -15,7 +14,7 @@ def verify(url: str) -> VerifyReport:
     """Compare the files of an output with its manifest, or those of a table with its metadata."""
     with storage_errors(f"cannot access {url}", brief=True):
         committer = committer_at(url)
-        if is_local(url) and not os.path.isdir(local_path(url)) and not committer.recognizes(url):
+        if is_local(url) and not is_directory(url) and not committer.recognizes(url):
             raise SpecError(f"{url!r} is neither the output directory of a job nor a table")
         return committer.verify(url)
 

@@ -24,6 +24,7 @@ from jobrunner.data.formats.outputs import OutputFormat, StoredPart
 from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
 from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.compression import decompressed_blocks
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
 from jobrunner.data.storage.options import current_storage
@@ -358,6 +359,8 @@ def open_output(
     output = canonical_url(url)
 
     success_path = f"{output}/{SUCCESS}"
+    if is_local(output):
+        refresh(success_path)
     try:
         with open_input(success_path) as file:
             data = file.read()
@@ -488,6 +491,7 @@ def verify_output(url: str) -> VerifyReport:
     """Read every file and compare it with _SUCCESS. Raises OSError only if `url` cannot be read at all."""
     if is_local(url):
         path = local_path(url)
+        refresh(f"{path}/{SUCCESS}")
     else:
         path = canonical_url(url)
 

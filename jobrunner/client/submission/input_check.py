@@ -25,6 +25,7 @@ from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSpl
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.filesystem import (
     NOT_FOUND_ERRORS,
     has_ranges,
@@ -206,6 +207,7 @@ class _Finding(msgspec.Struct, frozen=True):
     is_certain: bool = True  # False if the input may be valid, in which case only a warning is logged.
 
 
+@refreshing_once()
 def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) -> Listing:
     """Check the input directories and return the listing, adjusted to the manifests of jobrunner outputs.
 

@@ -25,6 +25,7 @@ from itertools import islice
 
 import msgspec
 
+from jobrunner.data.storage.client_cache import refresh, refreshing_once
 from jobrunner.data.storage.filesystem import (
     FILE_SERVERS,
     NOT_FOUND_ERRORS,
@@ -150,6 +151,7 @@ def list_sources(
     return Listing(tuple(files), tuple(directories), skipped=skipped)
 
 
+@refreshing_once()
 def list_inputs(
     inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}, may_be_empty: bool = False
 ) -> Listing:
@@ -208,6 +210,7 @@ def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
     """
     try:
         if is_local(url):
+            refresh(url or "/")
             return os.listdir(url or "/")
         filesystem, path = open_filesystem(url)
         if scheme_of(url) == "s3":
@@ -243,6 +246,7 @@ def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
     return tuple(distinct_files)
 
 
+@refreshing_once()
 def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
     """Return up to `count` files of an input, and any problems. Having only hidden files is not a problem here."""
     notes = _ListingNotes()
@@ -338,6 +342,7 @@ def _is_visible_match(match: str, pattern: str) -> bool:
 
 def _path_files(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
+    refresh(path, with_size=True)
     real_path = _real_path(path)
     problems = notes.problems
     link = real_path
@@ -409,6 +414,7 @@ def _files_below(
     `ancestors` has the device and inode of each ancestor, to detect symlink cycles.
     """
     problems = notes.problems
+    is_cached = refresh(directory)
     try:
         with os.scandir(directory) as scan:
             entries = list(scan)
@@ -419,6 +425,8 @@ def _files_below(
     notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
     visible_entries = [entry for entry in entries if not is_hidden(entry.name)]
     for entry in sorted(visible_entries, key=_path_order):
+        if is_cached or entry.is_symlink():
+            refresh(entry.path, with_size=True)
         try:
             status = entry.stat()
         except OSError as error:

@@ -7,13 +7,14 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
-from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.system.portability import MOUNTS
 
 LOCAL_DISKS = frozenset(
     {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
      "vfat", "xfs", "zfs"}
 )  # fmt: skip
+GLUSTERFS = "fuse.glusterfs"
+MOOSEFS = "fuse.mfs"
 ON_OVERLAY = "is on an overlay file system here, so the submitter would not see what this host writes"
 
 T = TypeVar("T")
@@ -23,6 +24,7 @@ class Mount(NamedTuple):
     source: str
     kind: str
     options: str
+    point: str = ""  # Without a trailing slash.
 
 
 def read_mounts() -> Mapping[str, Mount]:
@@ -37,7 +39,14 @@ def read_mounts() -> Mapping[str, Mount]:
 @lru_cache(maxsize=1)
 def _parse_mount_table(table: bytes) -> Mapping[str, Mount]:
     rows = (line.split(" ")[:4] for line in os.fsdecode(table).split("\n") if line.count(" ") >= 3)
-    return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}
+    mounts = {}
+    for source, point, kind, options in rows:
+        mount = Mount(source=_unescaped(source), kind=kind, options=options, point=_unescaped(point).rstrip("/"))
+        # Some FUSE programs state their name only in the source, as in `mfs#server:9421`.
+        if kind == "fuse" and (program := re.match(r"([\w-]+)(#|$)", mount.source)):
+            mount = mount._replace(kind=f"fuse.{program[1]}")
+        mounts[mount.point] = mount
+    return mounts
 
 
 def lookup_by_mount(path: str, by_point: Mapping[str, T]) -> T | None:
@@ -58,11 +67,21 @@ def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
 
 
 def is_on_overlay(url: str) -> bool:
-    """Return whether a URL is on an overlay file system, where writes never reach the underlying directory."""
-    if not is_local(url):
-        return False
-    mount = lookup_by_mount(os.path.realpath(local_path(url)), read_mounts())
-    return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
+    """Return whether a canonical URL is on an overlay file system, whose lower directory never gets the writes."""
+    return _kind_at(url) in ("overlay", "aufs", "fuse.fuse-overlayfs")
+
+
+def is_on_network(url: str) -> bool:
+    """Return whether a canonical URL is a path on a mount other than a local disk."""
+    kind = _kind_at(url)
+    return kind is not None and kind not in LOCAL_DISKS
+
+
+def _kind_at(url: str) -> str | None:
+    if not os.path.isabs(url):
+        return None
+    mount = lookup_by_mount(os.path.realpath(url), read_mounts())
+    return mount.kind if mount else None
 
 
 def _unescaped(text: str) -> str:

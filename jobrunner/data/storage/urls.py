@@ -8,6 +8,7 @@ import os
 import re
 from urllib.parse import unquote
 
+from jobrunner.data.storage.client_cache import refresh
 from jobrunner.support.errors import SpecError
 
 # Alternative schemes for the same store. An output is locked by its URL, which must therefore have one spelling.
@@ -137,6 +138,8 @@ def canonical_url(text: str) -> str:
     The file need not exist.
     """
     if is_local(text):
+        # Another host may have changed a link.
+        refresh(local_path(text))
         return os.path.realpath(local_path(text))
     text = plain_url(text)
     return f"{scheme_of(text)}://{text.partition('://')[2].rstrip('/')}"

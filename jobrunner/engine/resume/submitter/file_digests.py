@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.data.storage.client_cache import refresh
 from jobrunner.engine.resume.records import digest
 
 # A package within these limits is "small", and is hashed by content. _BYTES_MAX also applies to single files.
@@ -32,6 +33,7 @@ class PackageDigest(msgspec.Struct, frozen=True):
 def file_digest(path: str) -> str:
     """Hash the content of a file, or the size and modification time of a large one. Return "" if it is unreadable."""
     with contextlib.suppress(OSError):
+        refresh(path, with_size=True)
         status = os.stat(path)
         if status.st_size > _BYTES_MAX:
             return f"{status.st_size} {status.st_mtime_ns}"

@@ -30,6 +30,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from jobrunner.data.formats.detection import escape_surrogates
+from jobrunner.data.storage import client_cache
 from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.shipping.loading import audit
@@ -103,6 +104,7 @@ def file_version(path: str) -> str:
     # For a file in a shipped package, use this worker's copy.
     path = package_copy.path_of(path)
     with contextlib.suppress(OSError, ValueError):
+        client_cache.refresh(path, with_size=True)
         status = os.stat(path)
         if stat.S_ISDIR(status.st_mode):
             return _hash(b"/".join(sorted(os.listdir(os.fsencode(path)))))
@@ -506,7 +508,7 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
         if file.startswith(_PUBLIC_READERS):
             return True
         if file.startswith(_JOBRUNNER_IO):
-            if file == __file__:
+            if file in (__file__, client_cache.__file__):
                 return False
             is_jobrunner_io = True
         elif file.startswith(JOBRUNNER_DIRECTORY) or not _is_library(file):
