@@ -3,7 +3,8 @@
     TEMPORARY_URL/jobrunner-result-CLUSTER-TIME-RANDOM/out
 
 Each output has its own parent directory, which also contains its staging files. Only such directories are deleted.
-A client that still needs an output keeps rewriting the file `lease` there.
+A client that still needs an output keeps rewriting a lease file. That lies beside the directory, which belongs to the
+workers' user.
 """
 
 import logging
@@ -12,7 +13,7 @@ import secrets
 import shutil
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from pathlib import Path
 
@@ -33,6 +34,11 @@ def temporary_name(url: str) -> str:
     """Return the part of a temporary output's URL that is the same on every host, or "" for another URL."""
     match = _OUTPUT_SUFFIX.search(url)
     return match[0] if match else ""
+
+
+def is_temporary_directory(path: str) -> bool:
+    """Return whether a path is the parent directory of a temporary output."""
+    return bool(temporary_name(f"{path}/out"))
 
 
 def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[str]:
@@ -69,21 +75,22 @@ def leased(url: str, *, ttl_ms: int) -> Iterator[None]:
 
 
 def _lease_url(url: str) -> str:
-    return f"{url.removesuffix('/out')}/lease"
+    return f"{url.removesuffix('/out')}.lease"
 
 
 def _renew_lease(url: str) -> None:
     from jobrunner.data.storage.capabilities import open_store
+    from jobrunner.data.storage.filesystem import exists
 
     try:
+        # Workers find a lease only through the job's directory, so an earlier one could be left behind.
+        if not exists(url.removesuffix("/out")):
+            return
         if is_local(url):
             Path(_lease_url(url)).touch()
         else:
             store, path = open_store(_lease_url(url))
             store.put(path, b"")
-    except FileNotFoundError:
-        # The job has not created its directory yet.
-        pass
     except OSError as error:
         logger.warning("cannot renew the lease of %s: %s", shown_url(url), shown_url(str(error)))
 
@@ -106,10 +113,13 @@ def delete_temporary(url: str) -> None:
     parent = url.removesuffix("/out")
     try:
         if is_local(url):
+            # In a sticky directory, only the client may delete its lease.
+            with suppress(PermissionError):
+                Path(_lease_url(url)).unlink(missing_ok=True)
             shutil.rmtree(parent)
         else:
             store, path = open_store(parent)
-            store.delete_many(store.list_files(path))
+            store.delete_many([_lease_url(path), *store.list_files(path)])
     except FileNotFoundError:
         pass
     except OSError as error:

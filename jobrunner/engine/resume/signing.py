@@ -13,6 +13,7 @@ import os
 import secrets
 import tempfile
 
+from jobrunner.data.storage.permissions import make_output_directories
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.support.errors import SpecError
@@ -36,7 +37,7 @@ def checkpoint_key(checkpoint: str, scope: str, settings: ResumeSection) -> str:
 
         # The first use of the store reports the error.
         with contextlib.suppress(OSError):
-            os.makedirs(root, exist_ok=True)
+            make_output_directories(root)
         if not other_writers_along(root):
             return ""
     path = key_file(settings)

@@ -20,8 +20,10 @@ from typing import Any
 import msgspec
 
 from jobrunner.data.storage import capabilities
+from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.filesystem import open_filesystem, stat_info
 from jobrunner.data.storage.object_store import ManifestStore, to_os_error
+from jobrunner.data.storage.permissions import make_output_directories
 from jobrunner.data.storage.urls import is_local, is_object_store, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress
@@ -144,8 +146,10 @@ class DirectoryStore(WorkStore):
         self.url = path
 
     def names(self, directory: str = "") -> list[str]:
+        path = os.path.join(self.url, directory)
+        refresh(path)
         try:
-            return os.listdir(os.path.join(self.url, directory))
+            return os.listdir(path)
         except FileNotFoundError:
             return []
 
@@ -172,7 +176,7 @@ class DirectoryStore(WorkStore):
             RealFileSystem(waits=False).sync_dir(os.path.dirname(path))
 
     def create(self, lineage: str) -> None:
-        os.makedirs(os.path.join(self.url, lineage), exist_ok=True)
+        make_output_directories(os.path.join(self.url, lineage))
 
     def check_origin(self, lineage: str) -> None:
         directory = os.path.join(self.url, lineage)

@@ -168,8 +168,9 @@ class RealFileSystem:
     False, they raise instead.
     """
 
-    def __init__(self, *, waits: bool = True) -> None:
+    def __init__(self, *, waits: bool = True, file_mode: int = 0o600) -> None:
         self._waits = waits
+        self._file_mode = file_mode
 
     def make_dir(self, directory: str) -> None:
         os.makedirs(directory, mode=0o700, exist_ok=True)
@@ -206,7 +207,7 @@ class RealFileSystem:
             os.close(fd)
 
     def _open(self, path: str, flags: int) -> int:
-        return self._with_descriptor(path, lambda: os.open(path, flags | os.O_CLOEXEC, 0o600))
+        return self._with_descriptor(path, lambda: os.open(path, flags | os.O_CLOEXEC, self._file_mode))
 
     def _with_descriptor(self, path: str, operation: Callable[[], T]) -> T:
         tries = 0

@@ -628,6 +628,16 @@ def uptime() -> float:
 # --- files and sockets ------------------------------------------------------------------------------------------------
 
 
+def has_acl(path: str) -> bool:
+    """Return whether a file has a POSIX access control list, or a default one for its entries."""
+    if not LINUX:
+        return False
+    for name in ("system.posix_acl_access", "system.posix_acl_default"):
+        with contextlib.suppress(OSError):
+            return bool(os.getxattr(path, name))
+    return False
+
+
 def sync_data(fd: int) -> None:
     """Flush a file's data to disk."""
     if LINUX:

@@ -6,13 +6,18 @@ from typing import Literal
 from urllib.parse import quote
 
 from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError
+from jobrunner.data.storage.client_cache import refresh
+from jobrunner.data.storage.permissions import make_sqlite_file
 
 _BUSY_TIMEOUT_S = 60
 
 
 def connect(address: DatabaseAddress, *, mode: Literal["ro", "rw", "rwc"]) -> sqlite3.Connection:
     """Return a connection in autocommit mode. Only "rwc" creates the file. Raises DatabaseError, sqlite3's errors."""
-    if mode != "rwc" and not os.path.exists(address.path):
+    refresh(address.path)
+    if mode == "rwc":
+        make_sqlite_file(address.path)
+    elif not os.path.exists(address.path):
         hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db, and every worker must see the file"
         raise DatabaseError(
             f"the SQLite database {address.path} does not exist; {hint}", is_transient=True, is_missing=True

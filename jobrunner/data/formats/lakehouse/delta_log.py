@@ -62,8 +62,10 @@ from jobrunner.data.formats.lakehouse.table import (
     object_store_options,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
+from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.partition_columns import partition_directory
+from jobrunner.data.storage.permissions import make_output_directories
 from jobrunner.data.storage.retries import TransientError, send
 from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import SpecError
@@ -166,6 +168,9 @@ class DeltaLog(LakehouseTable):
             commit_properties=_commit_properties(mark, change),
             post_commithook_properties=_KEEP_LOG,
         )
+        # Other users could not commit in a directory that deltalake has created.
+        if is_local(location):
+            make_output_directories(os.path.join(location, LOG))
         _send(location, lambda options: create(storage_options=options))
         _sync_log(location, 0)
         return 0
@@ -588,6 +593,7 @@ def _load(address: TableAddress, version: int | None) -> _DeltaSnapshot:
 def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
     """Call deltalake with storage options, and retry failures. deltalake itself retries only briefly."""
     if is_local(url):
+        refresh(os.path.join(url, LOG))
         return call({})
     failures: list[str] = []
 

@@ -90,10 +90,12 @@ from jobrunner.data.formats.lakehouse.writer import NAN_COLUMNS, float_leaves
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.listing import list_names
+from jobrunner.data.storage.permissions import make_sqlite_file
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
+from jobrunner.support.system.files import RealFileSystem
 
 T = TypeVar("T")
 _EntriesByManifest = dict[manifest.ManifestFile, list[manifest.ManifestEntry]]
@@ -225,9 +227,12 @@ class IcebergCatalog(LakehouseTable):
 
     def _send_write(self, request: Callable[[], T]) -> T:
         """Send a request once. SQLite runs in the caller's thread, so that its transaction is over after an error."""
-        if self.address.catalog_file:
-            return request()
-        return send_once(request)
+        if not self.address.catalog_file:
+            return send_once(request)
+        response = request()
+        # SQLite commits by deleting its journal, and by default does not make that durable.
+        RealFileSystem(waits=False).sync_dir(os.path.dirname(self.address.catalog_file))
+        return response
 
     def _has_namespace(self, namespace: str) -> bool:
         return self._send_read(lambda: self._catalog.namespace_exists(namespace))
@@ -259,6 +264,8 @@ class IcebergCatalog(LakehouseTable):
     def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
         name = self.address.name
         namespace = name.rpartition(".")[0]
+        if self.address.catalog_file:
+            make_sqlite_file(self.address.catalog_file)
         if not self._has_namespace(namespace):
             with contextlib.suppress(NamespaceAlreadyExistsError):
                 self._send_write(lambda: self._catalog.create_namespace(namespace))

@@ -16,8 +16,9 @@ from pyiceberg.io import FileIO, InputFile, OutputFile
 
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.filesystem import exists, open_input, stat_input
+from jobrunner.data.storage.permissions import make_output_directories, write_output_file
 from jobrunner.data.storage.urls import is_local
-from jobrunner.support.system.files import RealFileSystem, write_atomically
+from jobrunner.support.system.files import RealFileSystem
 
 
 def url_of(location: str) -> str:
@@ -79,9 +80,9 @@ class _MetadataBuffer(io.BytesIO):
         super().close()
         if is_local(self._url):
             directory = os.path.dirname(self._url)
-            os.makedirs(directory, exist_ok=True)
+            make_output_directories(directory)
             RealFileSystem(waits=False).sync_dir(os.path.dirname(directory))  # Makes a new directory durable.
-            write_atomically(self._url, data)
+            write_output_file(self._url, data)
         else:
             store, path = open_store(self._url)
             store.put(path, data)

@@ -1,0 +1,87 @@
+"""The permissions of new files and directories in an output, which the submitter and the workers create in turn.
+
+They may be different users. Files follow the umask. A new directory also gets its parent's bits for each class of users
+that may write to the parent, since those could replace the directory anyway. Existing directories are never changed.
+"""
+
+import os
+import stat
+from contextlib import suppress
+
+from jobrunner.data.storage.client_cache import refresh
+from jobrunner.data.storage.temporary import is_temporary_directory
+from jobrunner.support.system.files import RealFileSystem, write_atomically
+from jobrunner.support.system.portability import has_acl
+
+# The umask narrows it.
+FILE_MODE = 0o666
+
+_GROUP_WRITES = stat.S_IWGRP | stat.S_IXGRP
+_OTHERS_WRITE = stat.S_IWOTH | stat.S_IXOTH
+
+
+def write_output_file(path: str, data: bytes) -> None:
+    """Create or replace a file, atomically and durably. Raises OSError."""
+    write_atomically(path, data, files=RealFileSystem(waits=False, file_mode=FILE_MODE))
+
+
+def make_sqlite_file(path: str) -> None:
+    """Create an empty database unless it exists. SQLite itself would never let a group write. Raises OSError."""
+    with suppress(FileExistsError):
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE))
+
+
+def make_output_directory(path: str) -> None:
+    """Create one directory. Raises OSError, as `os.mkdir` does."""
+    parent_path = os.path.dirname(path)
+    os.mkdir(path)
+
+    # Another process may have removed the directory, and some file systems have fixed modes.
+    with suppress(OSError):
+        parent = os.stat(parent_path)
+        if not parent.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+            return
+        # With an ACL, the group's bits are only a mask, and the default ACL says what is inherited.
+        if has_acl(parent_path) or is_temporary_directory(path):
+            return
+
+        # Others may write to the parent, so the path could be a symbolic link by now.
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            created = os.fstat(descriptor)
+            bits = _inherited_bits(parent.st_mode, has_same_group=created.st_gid == parent.st_gid)
+            if bits & ~created.st_mode:
+                os.fchmod(descriptor, stat.S_IMODE(created.st_mode) | bits)
+        finally:
+            os.close(descriptor)
+
+
+def make_output_directories(path: str) -> None:
+    """Create a directory and its parents, unless they exist. Raises OSError."""
+    path = os.path.abspath(path)
+    refresh(path)
+    missing = []
+    while not os.path.lexists(path):
+        missing.append(path)
+        path = os.path.dirname(path)
+
+    for directory in reversed(missing):
+        with suppress(FileExistsError):
+            make_output_directory(directory)
+
+
+def _inherited_bits(parent_mode: int, *, has_same_group: bool) -> int:
+    """Return the permissions that a new directory gets in addition to those that the umask allows."""
+    # In a sticky directory, such as /tmp, nobody can replace another user's entries.
+    if parent_mode & stat.S_ISVTX:
+        return 0
+
+    others = group = 0
+    if parent_mode & _OTHERS_WRITE == _OTHERS_WRITE:
+        others = parent_mode & stat.S_IRWXO
+    if parent_mode & _GROUP_WRITES == _GROUP_WRITES:
+        group = parent_mode & stat.S_IRWXG
+    if not has_same_group:
+        # To the parent, the members of this group are others.
+        group &= others << 3
+    return group | others
