@@ -25,7 +25,7 @@ from jobrunner.commit.database.session import DatabaseSession, StagingArea
 from jobrunner.commit.database.sqlite import DirectoryStaging, SqliteSession
 from jobrunner.data.formats.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
-from jobrunner.data.storage.filesystem import exists
+from jobrunner.data.storage.filesystem import exists, is_directory
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.backoff import Backoff
@@ -94,7 +94,7 @@ def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
             return TableName(table.schema or cast("PostgresSession", session).default_schema(), table.name)
     if table.schema not in ("", "main"):
         raise SpecError(f"the table {table} names a schema, but SQLite has none; omit it, or double-quote the name")
-    if not os.path.isdir(directory := os.path.dirname(address.path)):
+    if not is_directory(directory := os.path.dirname(address.path)):
         hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db"
         raise SpecError(f"database: the directory {directory} does not exist; {hint}")
     return TableName("", table.name)

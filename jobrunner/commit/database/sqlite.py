@@ -26,7 +26,9 @@ from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.formats.database import sqlite
 from jobrunner.data.formats.database.address import DatabaseAddress, TableName, quoted
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn
-from jobrunner.data.storage.filesystem import is_directory
+from jobrunner.data.storage.client_cache import refreshing_once
+from jobrunner.data.storage.filesystem import is_directory, stat_input
+from jobrunner.data.storage.permissions import make_output_directory
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -54,6 +56,8 @@ class SqliteSession(DatabaseSession):
         self._address = address
         self._connection = sqlite.connect(address, mode="rwc" if may_create else "rw")
         self._connection.execute(f"PRAGMA busy_timeout = {round(wait_s * 1000)}")
+        # SQLite commits by deleting its journal, and only this level makes that deletion durable.
+        self._connection.execute("PRAGMA synchronous = EXTRA")
         self._connection.execute("PRAGMA foreign_keys = ON")
         self._connection.create_collation("jobrunner_decimal", _compare_decimals)
         self._connection.create_function("jobrunner_time", 1, _sortable_time, deterministic=True)
@@ -190,7 +194,7 @@ class DirectoryStaging:
 
     def create(self) -> None:
         with contextlib.suppress(FileExistsError):
-            os.mkdir(self.location)
+            make_output_directory(self.location)
 
     def exists(self) -> bool:
         return is_directory(self.location)
@@ -200,14 +204,15 @@ class DirectoryStaging:
         return cast(WritableFile, send(lambda: PosixDisk().open_new(f"{self.location}/{token}")))
 
     def size(self, token: int) -> int:
-        return os.path.getsize(f"{self.location}/{token}")
+        return stat_input(f"{self.location}/{token}").bytes
 
+    @refreshing_once()
     def sizes(self) -> dict[int, int]:
         sizes = {}
         for name in filter(str.isdecimal, os.listdir(self.location)):
             # A losing attempt has deleted it.
             with contextlib.suppress(FileNotFoundError):
-                sizes[int(name)] = os.path.getsize(f"{self.location}/{name}")
+                sizes[int(name)] = self.size(int(name))
         return sizes
 
     def chunks(self, token: int) -> Iterator[bytes]:
