@@ -18,6 +18,8 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from jobrunner.commit.directory.paths import is_sentinel
+from jobrunner.data.storage.client_cache import refresh
+from jobrunner.data.storage.permissions import FILE_MODE, make_output_directory
 from jobrunner.support.errors import CommitRefused, StorageFailed
 from jobrunner.support.system.files import name_in_errors
 
@@ -135,15 +137,21 @@ class Disk(Protocol):
         """Return a path's status without following symlinks, or None if it does not exist."""
 
     def sync_directory(self, path: str) -> None: ...
+    def rmdir(self, path: str) -> None:
+        """Delete a directory only if it is empty."""
+
     def remove_tree(self, path: str) -> None:
         """Delete a tree, tolerating concurrent deletion. Does nothing if it does not exist."""
 
 
 class PosixDisk:
+    """A local or mounted file system. No operation relies on names that a network client has cached."""
+
     must_verify = False
 
     def mkdir(self, path: str) -> None:
-        os.mkdir(path)
+        refresh(path)
+        make_output_directory(path)
 
     def claim(self, path: str) -> None:
         self.mkdir(path)
@@ -158,6 +166,8 @@ class PosixDisk:
             return list(islice(names, 2))
 
     def rename(self, source: str, target: str) -> None:
+        refresh(source)
+        refresh(target)
         os.rename(source, target)
 
     def rename_idempotently(self, source: str, target: str) -> None:
@@ -167,16 +177,19 @@ class PosixDisk:
         write_and_close(self.open_new(path), data)
 
     def open_new(self, path: str) -> WritableFile:
-        return FileSink(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666), path)
+        return FileSink(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE), path)
 
     def read(self, path: str) -> bytes:
+        refresh(path)
         with open(path, "rb") as file:
             return file.read()
 
     def list(self, path: str) -> list[str]:
+        refresh(path)
         return sorted(os.listdir(path))
 
     def stat(self, path: str) -> os.stat_result | None:
+        refresh(path, with_size=True)
         try:
             return os.lstat(path)
         except FileNotFoundError:
@@ -189,7 +202,12 @@ class PosixDisk:
         finally:
             os.close(descriptor)
 
+    def rmdir(self, path: str) -> None:
+        refresh(path)
+        os.rmdir(path)
+
     def remove_tree(self, path: str) -> None:
+        refresh(path)
         # rmtree cannot delete an empty directory that only its owner may list.
         with contextlib.suppress(OSError):
             os.rmdir(path)
@@ -253,6 +271,17 @@ def rename_unless_occupied(disk: Disk, source: str, target: str) -> bool:
     """Rename a directory. Return False, changing nothing, if the target is a file or a non-empty directory."""
     try:
         disk.rename(source, target)
+    except OSError as error:
+        if error.errno in _OCCUPIED_ERRORS:
+            return False
+        raise
+    return True
+
+
+def remove_unless_occupied(disk: Disk, path: str) -> bool:
+    """Delete a directory. Return False, changing nothing, if it is a file or is not empty."""
+    try:
+        disk.rmdir(path)
     except OSError as error:
         if error.errno in _OCCUPIED_ERRORS:
             return False

@@ -114,6 +114,11 @@ class RenameDisk:
         if self._tree.info(path) is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
+    def rmdir(self, path: str) -> None:
+        if self._tree.list(path):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
+        self._tree.delete_empty(path)
+
     def remove_tree(self, path: str) -> None:
         self._tree.delete(path)
 

@@ -19,7 +19,7 @@ from jobrunner.commit.directory.paths import (
     parse_staging_path,
     staging_paths_at,
 )
-from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
+from jobrunner.commit.directory.publish import Publisher, describe_incomplete, inspect_output, retract
 from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, find_sentinel, move_to_trash
 from jobrunner.commit.manifest import Manifest, decode_record
 from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_if_older
@@ -90,6 +90,11 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def manifest(self) -> Manifest | None:
         return inspect_output(self.path, self.disk).manifest
 
+    def describe_incomplete(self) -> str:
+        """Return a message if the output lacks parts of its manifest, or else ""."""
+        manifest = self.manifest()
+        return describe_incomplete(self.path, manifest, self.disk) if manifest else ""
+
     def _decided_key(self, paths: StagingPaths) -> str | None:
         # Another user may have planted it.
         if isinstance(self.disk, PosixDisk) and other_owner(paths.staging):
@@ -102,8 +107,9 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def _is_published(self, paths: StagingPaths) -> bool:
         if inspect_output(self.path, self.disk).job == paths.job:
             return True
-        # The output may have been replaced since. Publishing moves final/ away, which leaves only old/.
-        return any(self._names_in(instance.path) == ["old"] for instance in self._instances(paths))
+        # The output may have been replaced since. Publishing moves final/ away, which leaves only the old output.
+        listings = (set(self._names_in(instance.path)) for instance in self._instances(paths))
+        return any(names and names <= {"old", "obsolete"} for names in listings)
 
     def _is_decided(self, paths: StagingPaths) -> bool:
         if self.disk.stat(paths.record) is not None:

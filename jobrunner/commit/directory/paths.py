@@ -8,6 +8,8 @@
         commit/<instance>/old/output/            the output that this job replaces
         COMMIT.json                              the winners
     <parent>/.<name>.jr-<job>-trash/             the staging directory, renamed after the job to fence stale steps
+        commit/<instance>/withdrawn/             final/, once it can no longer be published
+        commit/<instance>/obsolete/              old/output/, once it will never be restored
     <parent>/.<name>.jr-<job>-check/             the sentinel: an empty directory created by the submitter
 
 Globs such as `lake/**/*.parquet` descend into the staging directory. A staged file therefore gets its part name only
@@ -55,6 +57,14 @@ class InstanceDirectory(msgspec.Struct, frozen=True):
     @property
     def old(self) -> str:
         return posixpath.join(self.path, "old", "output")
+
+    @property
+    def withdrawn(self) -> str:
+        return posixpath.join(self.path, "withdrawn")
+
+    @property
+    def obsolete(self) -> str:
+        return posixpath.join(self.path, "obsolete")
 
 
 class StagingPaths(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ All of this assumes that the host sees the job's storage, which the committer ve
 import errno
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import groupby
 
 import msgspec
@@ -36,7 +36,7 @@ from jobrunner.commit.directory.staging import (
     hide_replaced_output,
     hide_withdrawn_output,
     move_to_trash,
-    restore_old_output,
+    settle_trash,
 )
 from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import (
@@ -52,9 +52,11 @@ from jobrunner.commit.manifest import (
     refuse_same_key,
     with_all_files,
 )
+from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -108,14 +110,45 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
     return OutputState()
 
 
+@refreshing_once()
+def describe_incomplete(path: str, manifest: Manifest, disk: Disk) -> str:
+    """Return a message if the output at `path` lacks parts of its manifest, or else "". Raises OSError.
+
+    _SUCCESS alone proves a commit only if directories are renamed atomically, which a mount may merely pretend.
+    """
+    sizes = {part.path or part.name: part.bytes for part in manifest.files}
+    # Only a listing proves that a part is absent, because the mount itself may disappear.
+    present = _list_directories(path, directories_of(sizes), disk)
+    statuses = map_concurrently(disk.stat, [os.path.join(path, name) for name in sizes])
+    missing = [
+        name
+        for name, status in zip(sizes, statuses, strict=True)
+        if name not in present or (status is not None and status.st_size != sizes[name])
+    ]
+
+    # The parts are also gone if another job has replaced the output meanwhile.
+    if not missing or inspect_output(path, disk).job != manifest.job:
+        return ""
+    return (
+        f"{path} has the {SUCCESS} of job {manifest.job}, but lacks {first_few(missing, 1)}: parts were changed, or "
+        "the file system does not rename directories atomically; delete the output, and run the job again"
+    )
+
+
+@refreshing_once()
 def find_foreign_files(path: str, disk: Disk) -> list[str]:
     """Return the files in a job output that its manifest does not list. Replacing the output would delete them."""
     listed = listed_names(disk.read(os.path.join(path, SUCCESS)))
+    return sorted(_list_directories(path, listed_directories(listed), disk) - listed)
+
+
+def _list_directories(path: str, directories: Iterable[str], disk: Disk) -> set[str]:
+    """Return the relative paths of the entries in an output, and in those of these subdirectories that exist."""
     present = set(disk.list(path))
-    for directory in sorted(listed_directories(listed)):  # Parents come first.
+    for directory in sorted(directories):  # Parents come first.
         if directory in present:
             present |= {f"{directory}/{name}" for name in disk.list(os.path.join(path, directory))}
-    return sorted(present - listed)
+    return present
 
 
 def read_listing(paths: StagingPaths, disk: Disk, winner: Winner) -> bytes:
@@ -166,7 +199,9 @@ class Publisher:
         has_final = instance is not None and self._disk.stat(instance.final) is not None
         current = inspect_output(self._paths.output, self._disk)
 
-        if current.job == self._paths.job:
+        if current.manifest is not None and current.job == self._paths.job:
+            if problem := describe_incomplete(self._paths.output, current.manifest, self._disk):
+                raise CommitRefused(problem, url=self._paths.output)
             return True
         if instance is None:
             message = f"nothing was published: the staging directory {self._paths.staging} was deleted"
@@ -214,6 +249,7 @@ class Publisher:
         if self._record.mode == "error":
             raise CommitRefused(f"{output} exists (the output of {current.job})", url=output)
 
+    @refreshing_once()
     def _read_listings(self, instance: InstanceDirectory) -> None:
         try:
             self._record = with_all_files(self._record, lambda winner: read_listing(self._paths, self._disk, winner))
@@ -230,6 +266,7 @@ class Publisher:
         self._disk.sync_directory(self._paths.staging)
         failpoint("commit.record.after")
 
+    @refreshing_once()
     def _fill_final(self, instance: InstanceDirectory) -> None:
         """Durably move the winners' files and _SUCCESS into final/.
 
@@ -258,8 +295,10 @@ class Publisher:
             if source != target:
                 self._disk.rename(source, target)
         except FileNotFoundError:
-            if self._find_file(winner, file, instance) != target:
-                raise
+            # The view of the caller is older than the other process's move.
+            with refreshing_once():
+                if self._find_file(winner, file, instance) != target:
+                    raise
         failpoint("commit.move.one")
 
     def _directories(self, instance: InstanceDirectory) -> list[str]:
@@ -365,16 +404,17 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
 
 def _retract_once(paths: StagingPaths, disk: Disk) -> bool | None:
     """Return whether the job is published, or None if the files give no evidence either way."""
-    # Fence first, and check afterwards. Once the staging directory is renamed, both renames of a paused publisher
-    # fail, so it can neither publish a job that we report as withdrawn nor remove the restored output.
+    # Fence first, and check afterwards. Once the trash is settled, both renames of a paused publisher fail, so it can
+    # neither publish a job that we report as withdrawn nor remove the restored output.
     move_to_trash(paths, disk)
     failpoint("commit.retract.trash")
     try:
-        is_withdrawn = restore_old_output(paths, disk)
+        is_withdrawn = settle_trash(paths, disk)
     except FileNotFoundError:
         is_withdrawn = False
-    if inspect_output(paths.output, disk).job == paths.job:
-        return True
+    manifest = inspect_output(paths.output, disk).manifest
+    if manifest is not None and manifest.job == paths.job:
+        return not describe_incomplete(paths.output, manifest, disk)
     if is_withdrawn:
         return False
     return None

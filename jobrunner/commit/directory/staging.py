@@ -11,7 +11,14 @@ import uuid
 from itertools import chain, takewhile
 from pathlib import Path
 
-from jobrunner.commit.directory.disk import Disk, PosixDisk, is_directory, mkdir_if_missing, rename_unless_occupied
+from jobrunner.commit.directory.disk import (
+    Disk,
+    PosixDisk,
+    is_directory,
+    mkdir_if_missing,
+    remove_unless_occupied,
+    rename_unless_occupied,
+)
 from jobrunner.commit.directory.paths import (
     HIDDEN_SUFFIX,
     PLACEHOLDER,
@@ -20,6 +27,7 @@ from jobrunner.commit.directory.paths import (
     StagingPaths,
     hidden_name,
 )
+from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.support.errors import CommitRefused, StagingGone
 from jobrunner.support.failpoints import failpoint
@@ -123,7 +131,7 @@ def clean_up(paths: StagingPaths, disk: Disk) -> bool:
         failpoint("commit.cleanup.trash")
         with contextlib.suppress(FileNotFoundError):
             # If a retraction died after that rename, the trash holds the only copy of the old output.
-            restore_old_output(paths, disk)
+            settle_trash(paths, disk)
             disk.remove_tree(paths.trash)
         if disk.stat(paths.staging) is None and disk.stat(paths.trash) is None:
             failpoint("commit.cleanup.after")
@@ -132,35 +140,63 @@ def clean_up(paths: StagingPaths, disk: Disk) -> bool:
     raise OSError(errno.EBUSY, "another process keeps recreating it", paths.staging)
 
 
-def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
-    """Restore the old output from an unpublished job's trash. Return True if the trash shows an unpublished job.
+def settle_trash(paths: StagingPaths, disk: Disk) -> bool:
+    """Stop all publishers, and restore the old output of an unpublished job. Return True if the job is unpublished.
 
-    `final` exists until the rename that publishes it. If `final` is gone, the old output is not restored, whatever has
-    since happened to the new one. If the output path is occupied, the old output is restored next to it.
+    Renaming the staging directory does not stop a publisher on a network file system. Its client names a directory by
+    a handle, which follows the rename, and the server looks up only the last component of each path. So this takes
+    away the very names that a publisher's two renames need: `final` and the directory old/.
 
     Raises FileNotFoundError if the trash is missing or changes concurrently. Otherwise the trash is safe to delete.
     """
     commit = paths.trashed(paths.commit)
     if os.path.basename(commit) not in disk.list(paths.trash):
         return False
+
     is_unpublished = False
     for name in disk.list(commit):
         instance = InstanceDirectory(os.path.join(commit, name))
-        entries = disk.list(instance.path)
-        if "final" not in entries or "old" not in entries:
-            continue
-        is_unpublished = True
-        if isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent):
-            # Publishers create no symlinks. Following this link could move another user's directory.
-            continue
-        is_occupied = bool(disk.list(os.path.dirname(instance.old)))
-        # A placeholder means no old output.
-        if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
-            if not rename_unless_occupied(disk, instance.old, paths.output):
-                disk.rename(instance.old, paths.fallback_output)
-            # The trash is deleted next. A power failure must not keep that deletion and undo this rename.
-            disk.sync_directory(paths.parent)
+        # Publishers create no symlinks. Following this link could move another user's directory.
+        if not (isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent)):
+            is_unpublished |= _settle_instance(instance, paths, disk)
     return is_unpublished
+
+
+def _settle_instance(instance: InstanceDirectory, paths: StagingPaths, disk: Disk) -> bool:
+    """Settle one instance in the trash, and return True if it is unpublished. Concurrent changes make it look again."""
+    for _ in range(_ROUNDS_MAX):
+        entries = disk.list(instance.path)
+        # A listing may show neither name of a directory that another process is renaming.
+        is_unpublished = "withdrawn" in entries or disk.stat(instance.withdrawn) is not None
+        if "final" not in entries and "old" not in entries:
+            return is_unpublished
+
+        with contextlib.suppress(FileNotFoundError):
+            if "final" in entries:
+                # Either this rename or the publisher's succeeds, which decides the job's outcome.
+                disk.rename(instance.final, instance.withdrawn)
+            elif not remove_unless_occupied(disk, os.path.dirname(instance.old)):
+                _vacate_old(instance, paths, disk, is_unpublished=is_unpublished)
+    raise OSError(errno.EBUSY, "another process keeps changing it", instance.path)
+
+
+def _vacate_old(instance: InstanceDirectory, paths: StagingPaths, disk: Disk, *, is_unpublished: bool) -> None:
+    """Give up old/output if the job has replaced it, and otherwise restore it, beside the output path if need be."""
+    # This succeeds only once. If old/output is filled again, a late publisher has moved the current output there.
+    if not is_unpublished and rename_unless_occupied(disk, instance.old, instance.obsolete):
+        return
+
+    # Nothing is deleted recursively, for the same reason.
+    names = disk.list(instance.old)
+    if names == [PLACEHOLDER]:
+        disk.rmdir(os.path.join(instance.old, PLACEHOLDER))
+    elif not names:
+        remove_unless_occupied(disk, instance.old)
+    else:
+        if not rename_unless_occupied(disk, instance.old, paths.output):
+            disk.rename(instance.old, paths.fallback_output)
+        # The trash is deleted next. A power failure must not keep that deletion and undo this rename.
+        disk.sync_directory(paths.parent)
 
 
 def _has_link(path: str, *, below: str) -> bool:
@@ -172,7 +208,7 @@ def _has_link(path: str, *, below: str) -> bool:
 def hide_replaced_output(paths: StagingPaths, disk: Disk) -> None:
     """Hide the old output's files. The caller must have seen the job's own output and synced its directory entry.
 
-    Once a listing shows that `final` is gone, `restore_old_output` will never restore the old output.
+    Once a listing shows that `final` is gone, `settle_trash` will never restore the old output.
     """
     with contextlib.suppress(OSError):
         instance = find_instance(paths, disk)
@@ -185,9 +221,10 @@ def hide_withdrawn_output(paths: StagingPaths, disk: Disk) -> None:
     commit = paths.trashed(paths.commit)
     with contextlib.suppress(OSError):
         for name in disk.list(commit):
-            _hide_files(InstanceDirectory(os.path.join(commit, name)).final, disk)
+            _hide_files(InstanceDirectory(os.path.join(commit, name)).withdrawn, disk)
 
 
+@refreshing_once()
 def _hide_files(directory: str, disk: Disk) -> None:
     """Give hidden names to the files of an output that awaits cleanup. Failures are harmless.
 

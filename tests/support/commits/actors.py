@@ -111,6 +111,10 @@ class SteppedDisk(PosixDisk):
     def sync_directory(self, path: str) -> None:
         self.gate(f"sync_directory {path}")
 
+    def rmdir(self, path: str) -> None:
+        self.gate(f"rmdir {path}")
+        super().rmdir(path)
+
     def remove_tree(self, path: str) -> None:
         """Remove one entry per operation, deepest first like rmtree, until nothing is left."""
         for _ in range(1000):

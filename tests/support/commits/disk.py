@@ -183,6 +183,11 @@ class CommitDisk:
                 self._make_durable(change)
         self._pending = [change for change in self._pending if change in kept]
 
+    def rmdir(self, path: str) -> None:
+        if self.list(path):
+            raise _error(errno.ENOTEMPTY, path)
+        self.remove_tree(path)
+
     def remove_tree(self, path: str) -> None:
         node = self._find(path)
         if node is None:

@@ -1,16 +1,18 @@
 """Stale processes, paused before each operation and resumed after another job has taken over the output."""
 
+import itertools
 import os
 import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from jobrunner.commit.directory.committer import DirectoryCommitter
-from jobrunner.protocol.worker import Winners
+from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StagingGone
 from tests.support.commits.actors import Actor, SteppedDisk
 from tests.support.commits.commit_fixtures import beside, contents, make_commit, prepare, run_job
@@ -139,3 +141,58 @@ def test_concurrent_publishers_succeed_when_paused_at_any_operation(output: Path
         assert set(contents(output)) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"} and beside(output) == []
         shutil.rmtree(output)
         index += 1
+
+
+def delayed_rename(call: str) -> Callable[[], None]:
+    """Return a rename as an NFS client sends it: with the handles that its two directories have now."""
+    _, source, target = call.split(" ")
+    handles = [os.open(os.path.dirname(path), os.O_RDONLY) for path in (source, target)]
+
+    def send() -> None:
+        with suppress(OSError):
+            os.rename(os.path.basename(source), os.path.basename(target), src_dir_fd=handles[0], dst_dir_fd=handles[1])
+        for handle in handles:
+            os.close(handle)
+
+    return send
+
+
+@pytest.mark.parametrize("is_published", [False, True], ids=["retracted", "published"])
+@pytest.mark.parametrize("paused_at", ["rename {output} ", "rename .* {output}$"], ids=["making way", "publishing"])
+def test_rename_by_handles_cannot_change_the_outcome(output: Path, paused_at: str, is_published: bool) -> None:
+    """Such a rename follows the staging directory into the trash. It arrives before each operation there in turn."""
+
+    def end_job(disk: SteppedDisk) -> CommitOutcome:
+        outcome = replacing(output, 2, disk).retract()
+        replacing(output, 2, disk).clean_up()
+        return outcome
+
+    for index in itertools.count():
+        run_job(replacing(output, 1), 1)
+        old_files = contents(output)
+        winners = prepare(replacing(output, 2))
+        zombie = publisher(output, winners)
+        while not re.match(paused_at.format(output=output), zombie.next_call):
+            zombie.step()
+        send = delayed_rename(zombie.next_call)
+        zombie.kill()
+        if is_published:
+            replacing(output, 2).publish(winners)
+
+        successor = Actor("successor", end_job)
+        for _ in range(index):
+            successor.step()
+        was_done = successor.is_done
+        send()
+
+        assert successor.finish().error is None
+        if is_published or successor.result is CommitOutcome.PUBLISHED:
+            assert successor.result is CommitOutcome.PUBLISHED
+            assert list(contents(output)) == ["_SUCCESS", "part-00000.txt", "part-00001.txt"], index
+        else:
+            assert contents(output) == old_files, index
+        assert beside(output) == []
+
+        shutil.rmtree(output)
+        if was_done:
+            break
