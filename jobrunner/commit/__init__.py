@@ -18,7 +18,7 @@ Each protocol commits with one atomic operation, and has its own `committer.py` 
     manifest.py, listing.py                     COMMIT.json, _SUCCESS, and the file listings of attempts
     open_output.py, reader.py, bad_records.py   reading and verifying a committed output
     maintenance.py, recovery.py                 `verify`, `recover` and `gc`, and what they need from a committer
-    nesting.py                                  the check for nested outputs
+    nesting.py, file_systems.py                 the checks for nested outputs, and for mounts that cannot commit
 
 May use: `protocol`, `data` and `support`. It knows nothing of worker liveness, the replicated log or planning.
 Start reading at `committer.py`.

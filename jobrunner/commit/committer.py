@@ -22,6 +22,7 @@ from jobrunner.protocol.run_report import Commit, RunReport, as_repeat
 from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StorageFailed
 from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.spec.job_key import is_same_key, text_of
 from jobrunner.support.spec.plan_values import CommitPlan, FileMode, OutputTarget, PlannedFormat
 from jobrunner.support.spelling import option
@@ -45,6 +46,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     is_trial: bool = False  # The job has a `limit`, so it reads only the first records of each source.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
     needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.
+    settings: OutputSection = OutputSection()
 
 
 class ExistingColumns(msgspec.Struct, frozen=True):
@@ -128,10 +130,9 @@ class OutputCommitter(ABC):
 
     @abstractmethod
     def check_writable(self, *, thorough: bool) -> None:
-        """Raise OSError if this host cannot write the output.
+        """Raise OSError if this host cannot write the output, or SpecError if its mount cannot commit.
 
-        With `thorough`, also test the staging directory and probe remote stores. Do not set `thorough` before setup,
-        because an NFS client would cache the fact that the staging directory is missing.
+        With `thorough`, also test the staging directory and probe remote stores.
         """
 
     @abstractmethod
@@ -191,6 +192,11 @@ class OutputCommitter(ABC):
     @abstractmethod
     def open_location(cls, url: str) -> "OutputLocation":
         """Return the files that jobs have left at an output. Raises SpecError if the URL is not a valid output."""
+
+    @classmethod
+    def is_visible(cls, url: str, job: JobId) -> bool:
+        """Return whether this host's mount shows a commit that a job has made. Raises OSError or JobrunnerError."""
+        return True
 
     @classmethod
     def verify(cls, url: str) -> "VerifyReport":

@@ -31,6 +31,7 @@ from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.trial import check_trial_output, trial_division
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
 from jobrunner.commit.registry import choose_committer, committer_for, committer_named
 from jobrunner.data.formats.database.address import is_database_url
@@ -359,6 +360,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         is_trial=bool(request.limit),
         needs_lock=bool(settings.output.external_lock),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),
+        settings=settings.output,
     )
     return committer, output_request
 
@@ -446,6 +448,7 @@ def _resumption(
     checkpoint = ""
     if options["checkpoint"]:
         checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
+        check_file_system(checkpoint, settings.output, role="checkpoint")
     work = None
     if options["resume"]:
         work = stores(request.user, output) if stores else ClusterStores()

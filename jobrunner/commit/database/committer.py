@@ -23,6 +23,7 @@ from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, datab
 from jobrunner.commit.database.session import RESERVED_PREFIX
 from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
+from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.data.formats.database.address import DatabaseError, database_errors, parse_address
@@ -30,6 +31,7 @@ from jobrunner.data.formats.database.format import Database, named_table, output
 from jobrunner.data.formats.database.output import DatabaseOutput
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.registry import load_format
+from jobrunner.data.storage.filesystem import exists
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
@@ -74,6 +76,7 @@ class DatabaseCommitter(OutputCommitter):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         format = _format_of(request)
         address = parse_address(format.url)
+        check_file_system(address.path, request.settings, is_sqlite=True)
         table = named_table(format, request.url)
         if table.name.lower().startswith(RESERVED_PREFIX):
             raise SpecError(f"cannot write to {table}, because names that start with {RESERVED_PREFIX} are reserved")
@@ -152,8 +155,9 @@ class DatabaseCommitter(OutputCommitter):
 
     def check_writable(self, *, thorough: bool) -> None:
         file = self._target.address.path  # Empty for a database server.
+        check_file_system(file, self._plan.output_settings, is_sqlite=True)
         for path in (file, os.path.dirname(file), self._job.staging().location):
-            if file and os.path.exists(path) and not os.access(path, os.W_OK):
+            if file and exists(path) and not os.access(path, os.W_OK):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
 
     def set_up(self) -> None:

@@ -1,4 +1,4 @@
-"""The output committer for a directory on a local file system or NFS."""
+"""The output committer for a directory on a local or mounted file system."""
 
 import errno
 import os
@@ -21,11 +21,13 @@ from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
 from jobrunner.commit.directory.maintenance import DirectoryLocation
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
+from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import StagingGone
+from jobrunner.support.errors import SpecError, StagingGone
+from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 if TYPE_CHECKING:
@@ -72,6 +74,7 @@ class DirectoryCommitter(OutputCommitter):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.commit.directory.checks import check_output  # Imported on demand, as workers never validate.
 
+        check_file_system(cls.locate(request), request.settings)
         return OutputTarget(check_output(request.url, request.mode, request.inputs), "directory")
 
     @classmethod
@@ -83,7 +86,18 @@ class DirectoryCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         url = cls.locate(request)
-        return find_manifest_commit(cls.open_location(url), request, url=url, key=key)
+        location = cls.open_location(url)
+        commit = find_manifest_commit(location, request, url=url, key=key)
+        if commit and isinstance(location, DirectoryLocation) and (problem := location.describe_incomplete()):
+            raise SpecError(f"output: {problem}")
+        return commit
+
+    @classmethod
+    def is_visible(cls, url: str, job: JobId) -> bool:
+        location = DirectoryLocation(url, PosixDisk())
+        manifest = location.manifest()
+        # A job that was submitted later may already have replaced the output.
+        return manifest is not None and manifest.job >= job and not location.describe_incomplete()
 
     @classmethod
     def open_location(cls, url: str) -> "ManifestLocation":
@@ -110,6 +124,8 @@ class DirectoryCommitter(OutputCommitter):
     def check_writable(self, *, thorough: bool) -> None:
         paths = self.paths
         disk = self._disk
+        check_file_system(self._plan.output.url, self._plan.output_settings)
+
         sentinel = staging.find_sentinel(paths, disk)
         directories = [os.path.dirname(sentinel or paths.output)]
         if thorough and disk.stat(paths.temporary) is not None:
@@ -146,7 +162,11 @@ class DirectoryCommitter(OutputCommitter):
         return report_of(record)
 
     def stored_commit(self) -> Commit | None:
-        return matching_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
+        location = DirectoryLocation(self.paths.output, self._disk)
+        commit = matching_commit(location.manifest(), self._plan)
+        if commit is None or location.describe_incomplete():
+            return None
+        return commit
 
     def retract(self) -> CommitOutcome:
         published = self._retry.run_mandatory(

@@ -22,11 +22,12 @@ from jobrunner.commit.committer import (
 )
 from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.checks import check_placement
+from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.lakehouse.directory import open_directory
-from jobrunner.commit.lakehouse.discovery import find_table, has_job_files, location_of
+from jobrunner.commit.lakehouse.discovery import find_table, find_table_by_log, has_job_files, location_of
 from jobrunner.commit.lakehouse.maintenance import TableLocation
 from jobrunner.commit.lakehouse.merges import plan_merge
-from jobrunner.commit.lakehouse.protocol import TableJob, check_creatable
+from jobrunner.commit.lakehouse.protocol import COMMITS, TableJob, check_creatable
 from jobrunner.commit.lakehouse.verification import verify_table
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of, report_of
@@ -99,6 +100,7 @@ class LakehouseCommitter(OutputCommitter):
         format = request.format
         assert isinstance(format, LakehouseFormat)
         address = format.open_sink().address(request.url)
+        check_file_system(address.catalog_file, request.settings, role="catalog", is_sqlite=True)
 
         with table_errors("write to", address):
             snapshot = planned_snapshot(address)
@@ -108,6 +110,7 @@ class LakehouseCommitter(OutputCommitter):
                 location = snapshot.location
             else:
                 location = open_table(address).new_location()
+            check_file_system(location, request.settings)
 
             mode = format.mode
             # A trial (a run with `limit`) must not change a table, even one created meanwhile.
@@ -180,6 +183,18 @@ class LakehouseCommitter(OutputCommitter):
         return TableLocation(location_of(url))
 
     @classmethod
+    def is_visible(cls, url: str, job: JobId) -> bool:
+        if not open_directory(url).exists(f"{COMMITS}/{job}.json"):
+            return False
+        address = find_table_by_log(url)
+        # A catalog names the current version, so no directory has to be listed.
+        if address is None:
+            return True
+        with table_errors("read", address):
+            snapshot = open_table(address).load()
+            return snapshot is not None and snapshot.outcome(job) is not None
+
+    @classmethod
     def verify(cls, url: str) -> VerifyReport:
         return verify_table(url)
 
@@ -209,8 +224,12 @@ class LakehouseCommitter(OutputCommitter):
 
     def check_writable(self, *, thorough: bool) -> None:
         catalog = self._target.address.catalog_file
-        for path in (self._directory.url, os.path.dirname(catalog), catalog):
-            if is_local(path) and os.path.exists(path) and not os.access(path, os.W_OK):
+        check_file_system(self._directory.url, self._plan.output_settings)
+        check_file_system(catalog, self._plan.output_settings, role="catalog", is_sqlite=True)
+
+        staging = f"{self._directory.url}/{self._job.staging}"
+        for path in filter(None, (self._directory.url, staging, os.path.dirname(catalog), catalog)):
+            if is_local(path) and exists(path) and not os.access(path, os.W_OK):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
         if thorough and not is_local(self._directory.url):
             probe = f"{self._job.staging}/probe-{uuid.uuid4().hex}"

@@ -19,6 +19,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.lakehouse.discovery import find_table
 from jobrunner.commit.lakehouse.protocol import TableJob
@@ -49,8 +50,10 @@ from jobrunner.data.formats.tabular.parquet import Compression
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.urls import refuse_password, shown_url
+from jobrunner.protocol.default_options import configured_options
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import new_job_id
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.system.clock import wall_ms
 
@@ -126,6 +129,11 @@ class _Compaction:
         self._sink = address.sink
         self._address = address
         self._snapshot = load_snapshot(address)
+
+        settings = checked_settings(configured_options().get("settings")).output
+        check_file_system(self._snapshot.location, settings, role="table")
+        check_file_system(address.catalog_file, settings, role="catalog", is_sqlite=True)
+
         self._schema = self._snapshot.compacted_schema()
         self._directory = open_directory(self._snapshot.location)
         id = new_job_id(wall_ms(), secrets.randbits(80))

@@ -8,14 +8,21 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import PosixDisk, WritableFile
+from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.client_cache import refresh, refreshing_once
 from jobrunner.data.storage.concurrency import concurrently
-from jobrunner.data.storage.filesystem import raise_unless_absent
+from jobrunner.data.storage.filesystem import exists, raise_unless_absent
 from jobrunner.data.storage.object_store import ManifestStore, create_or_read
+from jobrunner.data.storage.permissions import (
+    make_output_directories,
+    write_output_file,
+)
 from jobrunner.data.storage.urls import is_local
-from jobrunner.support.system.files import write_atomically
 
 T = TypeVar("T")
+
+STAGING = f"{ROOT}/table/staging"
 
 _CREATE_TRIES = 10
 
@@ -65,19 +72,13 @@ class _LocalDirectory:
         self._disk = PosixDisk()
 
     def exists(self, path: str) -> bool:
-        parent, name = os.path.split(f"{self.url}/{path}")
-        try:
-            # Make an NFS client discard its cached lookups.
-            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))
-            return self._disk.stat(f"{parent}/{name}") is not None
-        except (FileNotFoundError, NotADirectoryError):
-            return False
+        return exists(f"{self.url}/{path}")
 
     def read(self, path: str) -> bytes:
         return self._disk.read(f"{self.url}/{path}")
 
     def put(self, path: str, data: bytes) -> None:
-        self._create(path, lambda full_path: write_atomically(full_path, data))
+        self._create(path, lambda full_path: write_output_file(full_path, data))
         self.sync_names([path])
 
     def put_new(self, path: str, data: bytes) -> None:
@@ -104,7 +105,7 @@ class _LocalDirectory:
             with contextlib.suppress(FileNotFoundError):
                 if not os.path.isdir(self.url):
                     self._disk.make_parents(self.url)
-                os.makedirs(os.path.dirname(full_path), exist_ok=True)
+                make_output_directories(os.path.dirname(full_path))
         return create(full_path)
 
     def sync_names(self, paths: Iterable[str]) -> None:
@@ -124,6 +125,7 @@ class _LocalDirectory:
         except (FileNotFoundError, NotADirectoryError):
             return []
 
+    @refreshing_once()
     def delete(self, *paths: str) -> None:
         for directory, name in map(os.path.split, paths):
             with contextlib.suppress(FileNotFoundError), self._open_without_links(directory) as descriptor:
@@ -132,11 +134,18 @@ class _LocalDirectory:
     def prune(self, directory: str, prefix: str = "") -> None:
         self._refuse_links(directory)
         subdirectories = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
-        for path in (*subdirectories, *(f"{self.url}/{parent}" for parent in _parents(directory))):
+        parents = list(_parents(directory))
+        # Every job of an existing table needs this directory, and other hosts may have cached it.
+        if STAGING in parents and set(self.names("")) - {ROOT}:
+            parents = parents[: parents.index(STAGING)]
+
+        for path in (*subdirectories, *(f"{self.url}/{parent}" for parent in parents)):
             with contextlib.suppress(OSError):
                 os.rmdir(path)
 
     def _refuse_links(self, directory: str) -> None:
+        """Take a fresh view of a directory, and raise OSError if a symbolic link leads to it."""
+        refresh(f"{self.url}/{directory}/")
         for path in (directory, *_parents(directory)):
             if path and os.path.islink(f"{self.url}/{path}"):
                 raise OSError(errno.ELOOP, f"{path} is a symbolic link, which may lead out of the table", self.url)

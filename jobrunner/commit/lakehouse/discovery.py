@@ -7,8 +7,8 @@ import contextlib
 import re
 from collections.abc import Iterable
 
-from jobrunner.commit.lakehouse.directory import TableDirectory, open_directory
-from jobrunner.commit.lakehouse.protocol import STAGING, read_json
+from jobrunner.commit.lakehouse.directory import STAGING, TableDirectory, open_directory
+from jobrunner.commit.lakehouse.protocol import read_json
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, planned_snapshot, stored_address
 from jobrunner.data.formats.lakehouse.iceberg import Iceberg, is_identifier
 from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
@@ -32,15 +32,22 @@ def find_table(url: str) -> TableAddress | None:
         return None
 
     url = canonical_url(url)
-    for address in (TableAddress(kind, url) for kind in TABLES):
-        if address.sink.log_directory and is_directory(f"{url}/{address.sink.log_directory}"):
-            return address
+    if logged := find_table_by_log(url):
+        return logged
     if not has_job_files(url):
         return None
 
     directory = open_directory(url)
     submitted = (submitted_address(directory, job) for job in job_ids(directory.names(STAGING)))
     return stored_address(url) or next(filter(None, submitted), None)
+
+
+def find_table_by_log(url: str) -> TableAddress | None:
+    """Return the table at a canonical URL if it has the log of a built-in format. Raises OSError."""
+    for address in (TableAddress(kind, url) for kind in TABLES):
+        if address.sink.log_directory and is_directory(f"{url}/{address.sink.log_directory}"):
+            return address
+    return None
 
 
 def has_job_files(url: str) -> bool:

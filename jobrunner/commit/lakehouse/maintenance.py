@@ -5,13 +5,12 @@ A job's gate is a file that exists while the job may commit. A job is "decided" 
 
 import contextlib
 
-from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.lakehouse.directory import STAGING, open_directory
 from jobrunner.commit.lakehouse.discovery import find_table, job_ids, submitted_address
 from jobrunner.commit.lakehouse.keys import check_key, key_name, key_number
 from jobrunner.commit.lakehouse.loaded_files import check_not_loaded
 from jobrunner.commit.lakehouse.protocol import (
     COMMITS,
-    STAGING,
     TableJob,
     TableRecord,
     check_table,

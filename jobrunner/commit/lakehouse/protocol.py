@@ -32,7 +32,7 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner.commit.lakehouse.directory import TableDirectory
+from jobrunner.commit.lakehouse.directory import STAGING, TableDirectory
 from jobrunner.commit.lakehouse.keys import check_key, key_versions
 from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, delete_unused_segments, write_segment
 from jobrunner.commit.lakehouse.merges import check_merge, combine_footprints
@@ -64,10 +64,11 @@ from jobrunner.data.formats.lakehouse.table import (
     table_errors,
 )
 from jobrunner.data.storage.concurrency import concurrently
-from jobrunner.data.storage.filesystem import map_urls
+from jobrunner.data.storage.filesystem import exists, map_urls
+from jobrunner.data.storage.permissions import make_output_directories, write_output_file
 from jobrunner.data.storage.planning_cache import clear_planning_cache
 from jobrunner.data.storage.traffic import BackgroundCall
-from jobrunner.data.storage.urls import is_local, is_object_store, shown_url
+from jobrunner.data.storage.urls import is_object_store, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
 from jobrunner.support.backoff import Backoff
@@ -75,12 +76,10 @@ from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError,
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
-from jobrunner.support.system.files import write_atomically
 
 T = TypeVar("T")
 _PendingLoad = BackgroundCall[tuple[TableSnapshot | None, JobOutcome | None]]
 
-STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
 
 # Vacuuming and orphan file removal skip hidden directories.
@@ -120,11 +119,8 @@ class TableManifest(msgspec.Struct, frozen=True):
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
     """Read and decode a JSON file. Return None if it does not exist. Raises CorruptData."""
     try:
-        # This refreshes the cache of an NFS client.
-        if is_local(directory.url) and not directory.exists(path):
-            return None
         return msgspec.json.decode(directory.read(path), type=kind)
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     except msgspec.MsgspecError as error:
         url = f"{directory.url}/{path}"
@@ -195,13 +191,13 @@ class TableJob:
         write_sentinel = partial(self.directory.put, self.sentinel, msgspec.json.encode(self.address))
         concurrently(self.directory.url, write_sentinel, lambda: self.directory.put(self.gate, b"open"))
         if self._catalog_sentinel:
-            os.makedirs(os.path.dirname(self._catalog_sentinel), exist_ok=True)
-            write_atomically(self._catalog_sentinel, b"")
+            make_output_directories(os.path.dirname(self._catalog_sentinel))
+            write_output_file(self._catalog_sentinel, b"")
 
     def prove_access(self) -> None:
         """Raise StagingGone unless this host sees the table's directory and its catalog, or the job's manifest."""
         has_sentinel = self.directory.exists(self.sentinel)
-        if has_sentinel and (not self._catalog_sentinel or os.path.exists(self._catalog_sentinel)):
+        if has_sentinel and (not self._catalog_sentinel or exists(self._catalog_sentinel)):
             return
         if not self._has_manifest():
             if has_sentinel:

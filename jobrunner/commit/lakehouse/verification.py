@@ -10,6 +10,7 @@ from jobrunner.commit.manifest import Manifest
 from jobrunner.commit.reader import VerifyReport, part_problems
 from jobrunner.data.formats.lakehouse.formats import load_snapshot, open_table
 from jobrunner.data.formats.lakehouse.table import table_errors
+from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
@@ -49,6 +50,7 @@ def verify_table(url: str) -> VerifyReport:
     )
 
 
+@refreshing_once()
 def file_problems(location: str, files: Iterable["ScanFile"], manifests: Iterable[Manifest]) -> list[str]:
     """Compare a table's files with their recorded sizes, and with the checksums in the manifests."""
     parts = {key: part for manifest in manifests for part in manifest.parts if (key := job_file(part.path))}

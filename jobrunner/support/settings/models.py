@@ -241,6 +241,11 @@ class OutputSection(Section):
     commit: str = Field(
         default="auto", description="preferred committer: auto (the store's best) or manifest (leave files in place)"
     )
+    trusted_mounts: str = Field(
+        default="",
+        description="comma-separated mount points that may hold outputs and checkpoints although their type is "
+        "refused; you vouch that they rename directories atomically",
+    )
     compression: TextCompression = Field(
         default="none",
         description="compression of line-based output, which adds a suffix; csv and jsonl allow only gzip and zstd",

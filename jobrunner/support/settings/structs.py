@@ -84,6 +84,7 @@ class OutputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     retry_ms: int = 500
     commit_timeout_ms: int = 3_600_000
     commit: str = "auto"
+    trusted_mounts: str = ""
     compression: Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"] = "none"
     regroup_bytes: int = 134_217_728
     temporary_url: str = ""
