@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from jobrunner.client.remote.notebook import notebook_progress, output_html
+from jobrunner.client.remote.visibility import wait_until_visible
 from jobrunner.cluster.run_directory import is_temporary_output
 from jobrunner.commit.open_output import open_output
 from jobrunner.commit.reader import manifest_of
@@ -141,6 +142,7 @@ class JobHandle(NoPublicConstructor):
         self.id = job
         self._storage = storage
         self._connection = connection
+        self._has_waited_for_output = False
 
     def __repr__(self) -> str:
         return f"JobHandle({self.id})"
@@ -185,6 +187,7 @@ class JobHandle(NoPublicConstructor):
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not cleanup):
                 _delete_sentinel_if_no_access(status, self._storage)
+                self._wait_for_output(status)
                 return status
             if (status.waiting_for or "").startswith(STORE_DELAY):
                 logger.warning("job %s is waiting for %s", self.id, status.waiting_for)
@@ -210,6 +213,7 @@ class JobHandle(NoPublicConstructor):
                 if version != last_version:
                     last_version = version
                     _delete_sentinel_if_no_access(status, self._storage)
+                    self._wait_for_output(status)
                     yield status
 
                 if status.state in ENDED:
@@ -223,6 +227,11 @@ class JobHandle(NoPublicConstructor):
                 long_poll.wait(min(_POLL_S, left_s))
         finally:
             long_poll.cancel()
+
+    def _wait_for_output(self, status: JobStatus) -> None:
+        if status.state is JobState.COMMITTED and not self._has_waited_for_output:
+            wait_until_visible(status)
+            self._has_waited_for_output = True
 
     def kill(self, reason: str = "killed by its owner") -> JobStatus:
         """Kill the job and return its status. `reason` appears in the status and in JobKilled.
