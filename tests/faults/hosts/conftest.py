@@ -1,6 +1,5 @@
 """The fixture `deploy`, which starts clusters on separate hosts: see deployment.py."""
 
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.faults.hosts.deployment import Deployment
-from tests.faults.hosts.namespaces import NoNamespaces, user_namespace
+from tests.support.programs.privileges import require_root
 
 
 class Deployer(ExitStack):
@@ -21,12 +20,7 @@ class Deployer(ExitStack):
         self._clusters: list[Deployment] = []
 
     def __call__(self, **options: Any) -> Deployment:
-        try:
-            user_namespace()
-        except NoNamespaces as error:
-            if os.environ.get("CI") == "true" and os.geteuid() == 0:
-                raise
-            pytest.skip(str(error))
+        require_root("nsenter", "ip", "nft")
         cluster = Deployment(self._directory / f"hosts-{len(self._clusters)}")
         self._clusters.append(cluster)
         self.callback(cluster.close)

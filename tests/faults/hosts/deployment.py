@@ -9,8 +9,9 @@
         cluster["b"].power_off()
         assert cluster.wait(job)["state"] == "committed"
 
-Commands run on one more host, `cluster.client`, which has no daemon. Only three things differ from real machines: the
-installation is a link to the tests' environment, all users are root, and this module starts the units, not systemd.
+The user ann runs commands on one more host, `cluster.client`, and the daemons run as the user jobrunner. Only three
+things differ from real machines: the installation is a link to the tests' environment, both users may read all files,
+and this module starts the units. test_systemd.py has none of these differences, but takes minutes.
 """
 
 import collections
@@ -28,8 +29,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from jobrunner.testing.local import wait_until
-from tests.faults.hosts.namespaces import SHARED, Host, Switch
+from tests.faults.hosts.namespaces import SHARED, UIDS, Host, Switch
 from tests.support.docs.documentation import ROOT, blocks
+from tests.support.programs.privileges import as_user
 
 Role = Literal["master", "worker"]
 Deploy = Callable[..., "Deployment"]  # The fixture `deploy`, with the arguments of `Deployment.start`.
@@ -44,7 +46,7 @@ _QUERY_PAUSE_S = 0.1
 
 _STAND_INS = {
     "sudo": 'exec "$@"',
-    "useradd": 'for name; do :; done; echo "$name:x:0:0::/:/bin/sh" >> /etc/passwd',
+    "useradd": 'for name; do :; done; echo "$name:x:990:990::/:/bin/sh" >> /etc/passwd',
     "systemctl": '[ "$1 $2" = "enable --now" ] && echo "$3" >> /etc/systemd/enabled',
 }
 
@@ -73,7 +75,7 @@ class Machine(Host):
             {f". {unit['EnvironmentFile']}" if "EnvironmentFile" in unit else ""}
             cd /
             while :; do
-                {unit["ExecStart"]} &
+                {shlex.join(as_user(UIDS[unit["User"]]))} {unit["ExecStart"]} &
                 echo $! > /tmp/{role}.pid
                 wait $!
                 status=$?
@@ -166,14 +168,16 @@ class Deployment:
             self._install(self.hosts[name])
         self.client = self.hosts["client"]
         argv, pipe = ["/opt/jobrunner/bin/python", "-m", "tests.faults.hosts.commands"], subprocess.PIPE
-        self._commands = self._processes.enter_context(self.client.popen(argv, stdin=pipe, stdout=pipe))
+        self._commands = self._processes.enter_context(self.client.popen(argv, user="ann", stdin=pipe, stdout=pipe))
 
         script = page_block("On your own machine")
         if masters == "a":
             script = re.sub(r" --address [bc]:\d+", "", script)
         variables = {f"JOBRUNNER_{key.upper().replace('.', '__')}": str(value)
                      for key, value in {**SETTINGS, **settings}.items()}  # fmt: skip
-        self.client.run(script, env=variables)
+        for line in script.replace("\\\n", "").splitlines():
+            user = "root" if line.startswith("sudo ") else "ann"
+            self.client.run(line, user=user, env={"USER": "ann", **variables})
 
         for name in names:
             host = self.hosts[name]
@@ -202,7 +206,7 @@ class Deployment:
 
     def jobrunner(self, *arguments: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
         """Run a command for this cluster on the client."""
-        return self.client.run(["jobrunner", *arguments, "--dir", "/etc/jobrunner"], check=check)
+        return self.client.run(["jobrunner", *arguments, "--dir", "/etc/jobrunner"], user="ann", check=check)
 
     def submit(self, *arguments: str) -> str:
         """Submit a job, and return its id."""

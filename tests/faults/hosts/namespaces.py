@@ -1,6 +1,6 @@
 """Simulated hosts on one machine, each in its own network, mount, UTS and PID namespaces. Independent of jobrunner.
 
-    test --> switch: user and network namespaces, with a bridge
+    test --> switch: a network namespace with a bridge
                |-- a: eth0 10.77.0.1, its own /etc, /opt, /mnt, /tmp and /usr/local/bin, a firewall
                '-- b: eth0 10.77.0.2 ...
 
@@ -15,8 +15,9 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Mapping, Sequence
-from functools import cache
 from pathlib import Path
+
+from tests.support.programs.privileges import as_user
 
 ROOT = Path(__file__).parents[3]
 
@@ -36,34 +37,15 @@ _OWN_IN_ETC = ("hosts", "hostname", "machine-id", "resolv.conf", "passwd", "grou
 # If SIGCHLD is ignored, the kernel reaps the orphans.
 _INIT = "exec env --ignore-signal=CHLD cat"
 
-_USER = ["--user", "--map-root-user"]
-_PROBE = "ip link add name probe type bridge && nft add table inet probe && mount -t tmpfs probe /mnt"
-
-
-class NoNamespaces(Exception):
-    """This machine does not support the required namespaces."""
-
-
-@cache
-def user_namespace() -> bool:
-    """Return whether hosts run in a user namespace. Root needs none. Raises NoNamespaces if neither way works."""
-    missing = [name for name in ("unshare", "nsenter", "ip", "nft") if not shutil.which(name, path=PATH)]
-    if missing:
-        raise NoNamespaces(f"{', '.join(missing)} not found: install util-linux, iproute2 and nftables")
-    for options in (_USER, []):
-        argv = ["unshare", *options, "--net", "--uts", "--pid", "--fork", "--mount-proc", "sh", "-c", _PROBE]
-        probe = subprocess.run(argv, env={"PATH": PATH}, capture_output=True, text=True, check=False)
-        if probe.returncode == 0:
-            return bool(options)
-    raise NoNamespaces(f"cannot create namespaces with a bridge and a firewall: {probe.stderr.strip()}")
+# The submitter and the daemons have nothing in common but what all users may do.
+UIDS = {"ann": 1000, "jobrunner": 990}
 
 
 def _enter(pid: int, *kinds: str) -> list[str]:
-    user = ["--user", "--preserve-credentials"] if user_namespace() else []
-    return ["nsenter", "--target", str(pid), *user, *kinds]
+    return ["nsenter", "--target", str(pid), *kinds]
 
 
-def _start_init(argv: list[str], setup: str) -> "subprocess.Popen[bytes]":
+def start_init(argv: list[str], setup: str) -> "subprocess.Popen[bytes]":
     """Create namespaces with `argv`, and run `setup` in them. They last until the process's stdin is closed."""
     pipe = subprocess.PIPE
     script = f"{setup}\necho ready\n{_INIT}"
@@ -82,9 +64,9 @@ class Switch:
         self.directory = directory
         self.shared = directory / "storage"
         self.shared.mkdir(parents=True)
+        self.shared.chmod(0o777)
         self.addresses = {name: f"10.77.0.{number}" for number, name in enumerate(names, 1)}
-        argv = ["unshare", *(_USER if user_namespace() else []), "--net"]
-        self._init = _start_init(argv, "ip link add name switch up type bridge")
+        self._init = start_init(["unshare", "--net"], "ip link add name switch up type bridge")
         self.enter = _enter(self._init.pid, "--net")
 
     def run(self, script: str) -> None:
@@ -108,22 +90,26 @@ class Host:
     def is_up(self) -> bool:
         return self._init is not None
 
-    def popen(self, argv: Sequence[str], *, env: Mapping[str, str] = {}, **options: object) -> "subprocess.Popen[str]":
+    def popen(
+        self, argv: Sequence[str], *, user: str = "root", env: Mapping[str, str] = {}, **options: object
+    ) -> "subprocess.Popen[str]":
         """Start a program on this host, in /tmp/home. `options` are those of Popen."""
         assert self._init is not None, f"{self.name} is powered off"
         pid = self._init.pid
         enter = _enter(pid, "--net", "--mount", "--uts", f"--pid=/proc/{pid}/ns/pid_for_children")
-        environ = {"PATH": PATH, "HOME": "/tmp/home", "USER": "root", "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
+        if user != "root":
+            enter += as_user(UIDS[user])
+        environ = {"PATH": PATH, "HOME": "/tmp/home", "USER": user, "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
         environ |= {"SSL_CERT_FILE": os.devnull, **env}  # See tests/conftest.py.
         return subprocess.Popen([*enter, "env", "--chdir=/tmp/home", *argv], env=environ, text=True, **options)
 
     def run(
-        self, command: str | Sequence[str], *, env: Mapping[str, str] = {}, check: bool = True
+        self, command: str | Sequence[str], *, user: str = "root", env: Mapping[str, str] = {}, check: bool = True
     ) -> "subprocess.CompletedProcess[str]":
         """Run a shell script or an argument list on this host, and capture its output."""
         argv = ["bash", "-euo", "pipefail", "-c", command] if isinstance(command, str) else command
         pipe = subprocess.PIPE
-        process = self.popen(argv, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe)
+        process = self.popen(argv, user=user, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe)
         stdout, stderr = process.communicate(timeout=COMMAND_TIMEOUT_S)
         assert not (check and process.returncode), f"{self.name}: {command}: {process.returncode}\n{stdout}{stderr}"
         return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
@@ -160,7 +146,7 @@ class Host:
     def power_on(self) -> None:
         assert self._init is None, f"{self.name} is already powered on"
         unshare = ["unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        self._init = _start_init([*self._switch.enter, *unshare], self._boot_script())
+        self._init = start_init([*self._switch.enter, *unshare], self._boot_script())
         mac = f"02:00:00:00:00:{int(self.address.rpartition('.')[2]):02x}"  # Constant, for the others' ARP caches.
         self._switch.run(
             f"ip link add name to-{self.name} up master switch type veth "
@@ -171,6 +157,8 @@ class Host:
     def _install(self) -> None:
         for name in (*_PRIVATE, "tmp/home", "etc/systemd/system", SHARED, f"{_MACHINE}/etc", f"{_MACHINE}/shared"):
             (self.disk / name.lstrip("/")).mkdir(parents=True, exist_ok=True)
+        (self.disk / "tmp").chmod(0o1777)
+        (self.disk / "tmp/home").chmod(0o777)
         etc = self.disk / "etc"
         for entry in Path("/etc").iterdir():
             if entry.name not in _OWN_IN_ETC:
@@ -185,8 +173,8 @@ class Host:
         (etc / "hostname").write_text(f"{self.name}\n")
         (etc / "machine-id").write_text(f"{uuid.uuid4().hex}\n")
         (etc / "resolv.conf").write_text("")
-        (etc / "passwd").write_text("root:x:0:0::/tmp/home:/bin/sh\n")
-        (etc / "group").write_text("root:x:0:\n")
+        (etc / "passwd").write_text("root:x:0:0::/tmp/home:/bin/sh\nann:x:1000:1000::/tmp/home:/bin/sh\n")
+        (etc / "group").write_text("root:x:0:\nann:x:1000:\n")
 
     def _boot_script(self) -> str:
         (self.disk / "boot_id").write_text(f"{uuid.uuid4()}\n")

@@ -134,7 +134,7 @@ def test_clone_gets_new_identity_and_restart_keeps_it(cluster: Deployment) -> No
     first = identity(original)
     shutil.copytree(original, copy)
     shutil.copy(b.disk / "etc/machine-id", c.disk / "etc")
-    c.run("hostname b")
+    c.run("hostname b; chown -R jobrunner: /etc/jobrunner")
     b.start("worker")
     cluster.wait_for_workers("ab")
     sessions = b.log("worker").count(" of epoch ")

@@ -40,5 +40,5 @@ def test_word_count_is_correct_after_leader_host_loses_power(deploy: Deploy) -> 
     leader.power_on()
     cluster.wait_for_workers("abcd")
     wait_until(lambda: all(one["role"] != "down" for one in cluster.status()["masters"]), what="three masters")
-    cluster.client.run(page_block("As a user"))
+    cluster.client.run(page_block("As a user"), user="ann")
     assert read_counts(cluster.shared / "counts") == counts

@@ -28,8 +28,8 @@ def shared_cluster(deploy_for_module: Deploy) -> Deployment:
     cluster = deploy_for_module(masters="a", workers="a", settings={"input.split_bytes": 5})
     cluster["a"].kill("worker")
     cluster["a"].run(
-        "cd /etc/jobrunner; mkdir -p jobs; mount -t tmpfs -o size=1m logs jobs; "
-        "mount -t tmpfs -o nr_inodes=60 output worker-0"
+        "cd /etc/jobrunner; mkdir -p jobs; mount -t tmpfs -o size=1m,uid=990,mode=700 logs jobs; "
+        "mount -t tmpfs -o nr_inodes=60,uid=990,mode=700 output worker-0"
     )
     cluster["a"].start("worker")
     (cluster.shared / "job.py").write_text(JOB)
@@ -85,7 +85,7 @@ def test_worker_without_id_reuses_the_directory_with_map_output(cluster: Deploym
     host.kill("worker")
     (cluster.shared / "go").touch()
 
-    worker = host.popen(command)
+    worker = host.popen(command, user="jobrunner")
 
     try:
         assert cluster.wait(job)["state"] == "committed"

@@ -70,7 +70,7 @@ def test_shipped_data_outlives_its_source_and_leader(cluster: Deployment) -> Non
     (cluster.client.disk / "tmp/home/model").write_bytes(model)
     (cluster.client.disk / "tmp/home/shipped.py").write_text(SHIPPED_JOB)
     options = f"--file model --mappers 4 --output {SHARED}/shipped --dir /etc/jobrunner"
-    job = cluster.client.run(f"seq 8 | jobrunner submit shipped.py - {options}; rm model").stdout.strip()
+    job = cluster.client.run(f"seq 8 | jobrunner submit shipped.py - {options}; rm model", user="ann").stdout.strip()
     cluster.leader().kill("master")
     cluster["d"].kill("worker")
     (cluster.shared / "go-shipped").touch()
@@ -90,6 +90,7 @@ def test_shipped_data_outlives_its_source_and_leader(cluster: Deployment) -> Non
 def test_submitter_only_path_fails_job_before_any_work(cluster: Deployment, private: str) -> None:
     home = cluster.client.disk / "tmp/home" / private
     home.mkdir()
+    home.chmod(0o777)
     for directory in (home, cluster.shared):
         (directory / "few.txt").write_text("a b\n")
     paths = {"input": f"{SHARED}/few.txt", "output": f"{SHARED}/never"}
@@ -108,7 +109,7 @@ def test_host_local_input_and_output_unwritable_on_one_host(cluster: Deployment)
     cluster["c"].run(f"mount -o remount,bind,ro {SHARED}")
     try:
         command = f"jobrunner run examples/wordcount.py own --output {SHARED}/own --dir /etc/jobrunner --json"
-        status = json.loads(cluster["b"].run(command).stdout)
+        status = json.loads(cluster["b"].run(command, user="jobrunner").stdout)
     finally:
         cluster["c"].run(f"mount -o remount,bind,rw {SHARED}")
     assert read_counts(cluster.shared / "own") == counts
@@ -139,13 +140,12 @@ def pause_at(cluster: Deployment, step: str, submit: "subprocess.Popen[str]", nu
 @pytest.mark.extended
 def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: Deployment) -> None:
     """In the first rounds and in every third later one, a worker is killed in the middle of a commit step."""
-    (cluster.shared / "lake").mkdir()
     (cluster.shared / "rows.txt").write_text("".join(f"{row}\n" for row in range(6)))
     argv = ["/opt/jobrunner/bin/python", "-m", "tests.faults.hosts.driver", f"{SHARED}/rows.txt", f"{SHARED}/lake/out"]
     rng, faults = Random(SEED), Counter[str]()
     print(f"to repeat: JOBRUNNER_SEED={SEED}")
 
-    with cluster.client.popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as submit:
+    with cluster.client.popen(argv, user="ann", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as submit:
         assert submit.stdout is not None
         for number in range(REPLACEMENTS + 1):
             if number and (number <= 6 or number % 3 == 0):

@@ -33,7 +33,7 @@ import rates
 
 def priced(amount):
     team = (files("etl") / "team.txt").read_text()
-    open(f"{SHARED}/{{team}}.running", "w").close()
+    open(f"{SHARED}/{{team}}-{{os.getuid()}}.running", "w").close()
     while not os.path.exists("{SHARED}/go"):
         time.sleep(0.05)
     return {{"team": team, "cents": amount * rates.RATE}}
@@ -68,11 +68,11 @@ def test_each_user_gets_the_results_of_a_local_run(deploy: Deploy) -> None:
         (packages,) = (home / user).glob(".venv/lib/*/site-packages")
         # The hosts have no PyPI, so jobrunner and its dependencies come from the tests' environment.
         (packages / "tests.pth").write_text("\n".join(site.getsitepackages()))
-    cluster.client.run("rm -r /etc/jobrunner cluster.tar")
+    cluster.client.run("rm -r /etc/jobrunner cluster.tar; chown -R ann ann bob .cache")
 
     def python(user: str, arguments: str, *, succeeds: bool = True) -> str:
         command = f"cd {user} && .venv/bin/python {arguments}"
-        done = cluster.client.run(command, env={"JOBRUNNER_TOKEN_FILE": "token"}, check=False)
+        done = cluster.client.run(command, user="ann", env={"JOBRUNNER_TOKEN_FILE": "token"}, check=False)
         assert (done.returncode == 0) == succeeds, done.stderr
         return done.stdout.strip() if succeeds else done.stderr
 
