@@ -111,6 +111,7 @@ nav:
           - reference/lakehouse.md
           - reference/loads.md
           - reference/databases.md
+          - reference/file-systems.md
           - reference/object-stores.md
           - reference/custom-formats.md
       - Running a cluster:
