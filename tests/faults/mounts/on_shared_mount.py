@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,9 +52,15 @@ def testbed(running: Testbed) -> Testbed:
 # --- two clients in this process -------------------------------------------------------------------------------------
 
 
+def pass_clock_tick() -> None:
+    """NFS 3 detects changes by their times, so it cannot tell two changes in one tick of the server's clock apart."""
+    time.sleep(0.02)
+
+
 def deliver(file: Path, id: int) -> None:
     file.parent.mkdir(exist_ok=True)
     file.write_text(f"id\n{id}\n")
+    pass_clock_tick()
 
 
 CHANGES = {
@@ -83,6 +90,7 @@ def test_worker_sees_the_version_that_was_planned(change: str, directory: Path) 
     first = stat_input(str(ours))
 
     CHANGES[change](theirs)
+    pass_clock_tick()
     assert exists(str(ours)) == (change == "rewritten")
     deliver(theirs, 22)
     status = stat_input(str(theirs))
