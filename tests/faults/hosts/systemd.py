@@ -36,6 +36,7 @@ for host in a b c; do
     ip link add name to-$host up master switch type veth peer name eth0 netns $host
     ip -n $host address add 10.79.0.$number/24 dev eth0
     ip -n $host link set dev eth0 up
+    ip -n $host link set dev lo up
     (
         for group in $groups; do
             mkdir -p $group/$host
