@@ -68,6 +68,7 @@ from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.portability import machine_bytes, private_bytes
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.handle import JobResult
@@ -76,6 +77,7 @@ T = TypeVar("T")
 
 PREVIEW_ROWS = 10
 PREVIEW_INPUT_RECORDS = 1_000
+_OBJECT_BYTES_MIN = 100  # For each collected row, or each line that encodes one.
 _UNSHARED_DIRECTORY_MESSAGE = (
     "output: collect(), materialize() and the like put their result in a temporary directory, which the workers' hosts "
     "cannot see; set the cluster's output.temporary_url to storage that they share with this machine, or name a new "
@@ -246,22 +248,24 @@ class Runs:
 
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.is_typed(plan.root):
-            return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
+            return [
+                row for batch in self._table(plan, options, as_objects=True).to_batches() for row in dict_rows(batch)
+            ]
         compiled = compile_plan(plan, "pickles", "lines", is_collected=True)
-        return self._read_back(
-            compiled,
-            options,
-            lambda result: _unpickle(
-                job_from_graph(compiled.graph), result.report.committed_by, list(result.results())
-            ),
-        )
 
-    def _table(self, plan: ResolvedPlan, options: CollectOptions) -> pa.Table:
+        def read(result: JobResult) -> list[Any]:
+            _check_fits(result, as_objects=True)
+            return _unpickle(job_from_graph(compiled.graph), result.report.committed_by, list(result.results()))
+
+        return self._read_back(compiled, options, read)
+
+    def _table(self, plan: ResolvedPlan, options: CollectOptions, *, as_objects: bool = False) -> pa.Table:
         from jobrunner.commit.reader import open_output
 
         format = _lossless_format(plan)
 
         def read(result: JobResult) -> pa.Table:
+            _check_fits(result, as_objects=as_objects)
             return pa.RecordBatchReader.from_stream(open_output(result.output, format=format)).read_all()
 
         compiled = compile_plan(plan, "rows", format, is_collected=True)
@@ -301,6 +305,23 @@ class Runs:
         compiled, result = self._last_run
         advice = [f"advice: {hint}" for hint in (*result.status.advice, *schema_advice(compiled, result.status))]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
+
+
+def _check_fits(result: JobResult, *, as_objects: bool) -> None:
+    """Raise SpecError if a result clearly cannot be loaded. The kernel would kill the program without a message."""
+    written = result.status.written
+    needed_bytes = written.bytes
+    if as_objects:
+        # The stored form stays in memory until all objects exist.
+        needed_bytes += max(written.bytes, written.records * _OBJECT_BYTES_MIN)
+
+    total_bytes = machine_bytes()
+    free_bytes = total_bytes - private_bytes(os.getpid())
+    if total_bytes and needed_bytes > free_bytes:
+        raise SpecError(
+            f"the result needs at least {needed_bytes >> 20:,} MiB of memory, but this program can get at most "
+            f"{free_bytes >> 20:,} MiB more; store it with write_parquet() and read it in parts, or use limit()"
+        )
 
 
 def _lossless_format(plan: ResolvedPlan) -> Arrow:
