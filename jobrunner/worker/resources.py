@@ -3,15 +3,23 @@
 import os
 import re
 import signal
-from collections.abc import Iterable, Iterator, Mapping
+import time
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from jobrunner.protocol.values import Capacity
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Token
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import cpu_count, machine_bytes, private_bytes, recent_children
+from jobrunner.support.system.portability import (
+    cpu_count,
+    machine_bytes,
+    private_bytes,
+    proportional_bytes,
+    recent_children,
+)
 
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
 
@@ -51,10 +59,12 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
 #
 #     agent, on each tick: a slot and its children are over the limit ─► WarnChild ─► slot
 #                          still over after a second, or over twice the limit ─► the slot is killed
+#                          all attempts together endanger the machine ─► those over their limits are killed
 #     slot, when warned:   releases freed memory; raises MemoryError if it is still over the limit
 #
 # The slot is warned first because its MemoryError gives the user a traceback and the current input record.
 # Memory-mapped files are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
+# Pages that a slot shares with its own forks count once.
 
 MEMORY_SIGNAL = signal.SIGUSR2
 
@@ -63,6 +73,17 @@ GRACE_S = 1.0
 
 # Of the machine's memory. Masters, agents and the page cache need the rest.
 _ATTEMPTS_FRACTION = 0.75
+
+# The further part of the machine's memory that warned attempts may use. Native code does not heed a warning.
+_OVERDRAFT_FRACTION = 0.05
+
+# How fast attempts may fill memory. The less of it is left, the sooner they are checked again.
+_FILL_BYTES_PER_S = 8 << 30
+_PAUSE_MIN_S = 0.01
+_PAUSE_MAX_S = 0.1
+
+# Measuring large forks is slow, so a pause is at least this many times the CPU time of the last check.
+_PAUSE_FACTOR = 4
 
 
 class WatchedAttempt(msgspec.Struct, frozen=True):
@@ -77,32 +98,40 @@ class WatchedAttempt(msgspec.Struct, frozen=True):
 class MemoryWatch:
     """A monitor that detects attempts over their memory limit and tracks which were warned."""
 
-    def __init__(self) -> None:
+    def __init__(self, worker_bytes: int) -> None:
+        """`worker_bytes` is the memory for all attempts, or 0 if each has its own reservation."""
+        self.pause_s = _PAUSE_MAX_S  # Until the next check.
+        self._worker_bytes = worker_bytes
+        self._overdraft_bytes = int(machine_bytes() * _OVERDRAFT_FRACTION)
         self._warned_at: dict[Token, float] = {}  # Time of the first warning, in monotonic seconds.
 
-    def check(self, running: Iterable[WatchedAttempt], now: float) -> Iterator[tuple[WatchedAttempt, int | None]]:
-        """Yield the attempts that are over their limit. Call this on each tick.
+    def check(self, running: Sequence[WatchedAttempt], now: float) -> list[tuple[WatchedAttempt, int | None]]:
+        """Return the attempts that are over their limit, and set `pause_s`.
 
         Each is paired with None if it must be warned (possibly again), or with its size in bytes if it must be killed.
         """
-        earlier_warnings = self._warned_at
-        self._warned_at = {}
-        for watched in running:
-            size = 0
-            if watched.pid and watched.limit:
-                size = process_tree_bytes(watched.pid)
-            if size <= watched.limit:
-                continue
-            warned_at = self._warned_at[watched.token] = earlier_warnings.get(watched.token, now)
-            if size >= 2 * watched.limit or now - warned_at >= GRACE_S:
-                yield watched, size
-            else:
-                yield watched, None
+        began = time.thread_time()
+        sizes = {each: attempt_bytes(each.pid, limit=each.limit) for each in running if each.pid and each.limit}
+        measuring_s = time.thread_time() - began
+
+        granted_bytes = max(self._worker_bytes, sum(watched.limit for watched in running))
+        spare_bytes = granted_bytes + self._overdraft_bytes - sum(sizes.values())
+        until_full_s = min(_PAUSE_MAX_S, spare_bytes / _FILL_BYTES_PER_S)
+        self.pause_s = max(_PAUSE_MIN_S, until_full_s, _PAUSE_FACTOR * measuring_s)
+
+        excessive = {watched: size for watched, size in sizes.items() if size > watched.limit}
+        self._warned_at = {watched.token: self._warned_at.get(watched.token, now) for watched in excessive}
+        verdicts = []
+        for watched, size in excessive.items():
+            is_overdue = now - self._warned_at[watched.token] >= GRACE_S
+            must_be_killed = is_overdue or spare_bytes < 0 or size >= 2 * watched.limit
+            verdicts.append((watched, size if must_be_killed else None))
+        return verdicts
 
 
 def memory_message(size: int, limit: int) -> str:
     return (
-        f"the attempt uses {size / (1 << 20):,.0f} MiB of memory, more than its limit of {limit} bytes "
+        f"the attempt uses {divide_up(size, 1 << 20):,} MiB of memory, more than its limit of {limit >> 20:,} MiB "
         "(attempt.memory_bytes, or the slot's share of worker.memory_bytes)"
     )
 
@@ -118,7 +147,23 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
 
 def process_tree_bytes(pid: int) -> int:
     """Return the private memory of a process and its descendants, or 0 if it has exited or the size is unknown."""
-    return private_bytes(pid) + sum(map(process_tree_bytes, recent_children(pid)))
+    return sum(map(private_bytes, _process_tree(pid)))
+
+
+def attempt_bytes(pid: int, *, limit: int) -> int:
+    """Return the memory of a slot and its descendants. A result up to `limit` may count shared pages several times."""
+    pids = _process_tree(pid)
+    sizes = list(map(private_bytes, pids))
+    if len(pids) == 1 or sum(sizes) <= limit:
+        return sum(sizes)
+    return max(*sizes, sum(map(proportional_bytes, pids)))
+
+
+def _process_tree(pid: int) -> list[int]:
+    pids = [pid]
+    for parent in pids:
+        pids += recent_children(parent)
+    return pids
 
 
 def worker_capacity(

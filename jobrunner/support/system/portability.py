@@ -523,6 +523,19 @@ def private_bytes(pid: int) -> int:
     return max(0, int(resident) - int(shared)) * _PAGE_BYTES
 
 
+def proportional_bytes(pid: int) -> int:
+    """Like `private_bytes`, but divide each page among the processes that share it. Takes milliseconds for each GiB.
+
+    The fallback does not divide.
+    """
+    if LINUX:
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/smaps_rollup", "rb") as file:
+            for line in file:
+                if line.startswith(b"Pss_Anon:"):
+                    return int(line.split()[1]) << 10
+    return private_bytes(pid)
+
+
 def retain_freed_memory(free_bytes: int) -> None:
     """Make glibc's malloc retain up to `free_bytes` of freed memory. Forked children inherit the setting."""
     if LINUX and hasattr(_libc(), "mallopt"):

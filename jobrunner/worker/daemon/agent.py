@@ -149,7 +149,7 @@ class Agent:
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._jobs_with_replay_blobs: set[JobId] = set()  # Unfinished jobs with blobs kept for `jobrunner replay`.
 
-        self._memory = MemoryWatch()
+        self._memory = MemoryWatch(config.capacity.memory_bytes)
         self._thread_variables = missing_thread_variables()  # Names such as OMP_NUM_THREADS that the user has not set.
         self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
@@ -223,6 +223,7 @@ class Agent:
         self._spawn(self._janitor.run())
         self._spawn(sweep_results(self._masters, config.cluster_id, self._settings))  # Deletes old temporary outputs.
         self._spawn(self._tick())
+        self._spawn(self._watch_memory())
         self._spawn(self._input_waits.run())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
 
@@ -321,18 +322,26 @@ class Agent:
     async def _tick(self) -> None:
         while True:
             self.perform(self._core.tick(time.monotonic()))
-            self._watch_memory()
             for token, job in self._importing.items():
                 if self._pool.is_installing(job):
                     self._core.delayed(token, "workers to install the job's requirements", seconds=2 * _TICK_S)
             await asyncio.sleep(_TICK_S)
 
-    def _watch_memory(self) -> None:
+    async def _watch_memory(self) -> None:
+        while True:
+            if self._core.running():
+                await self._check_memory()
+                await asyncio.sleep(self._memory.pause_s)
+            else:
+                await asyncio.sleep(_TICK_S)
+
+    async def _check_memory(self) -> None:
         running = [
             WatchedAttempt(slot, start.token, self._pool.pid(slot), self._memory_limit(start))
             for slot, start in self._core.running()
         ]
-        for watched, size in self._memory.check(running, time.monotonic()):
+        # Measuring large forks would delay the heartbeats.
+        for watched, size in await asyncio.to_thread(self._memory.check, running, time.monotonic()):
             if size is None:
                 # The attempt is over its limit, and gets a warning before it is killed.
                 self._pool.warn_slot(watched.slot)

@@ -95,7 +95,7 @@ def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
             job = cluster.job(StageFunctions(hoards, Sum()), ["good\nbad\n"], memory_bytes=limit)
             report = await _end(cluster, job)
             assert report.cause is EndCause.MEMORY, report
-            assert f"{limit} bytes (attempt.memory_bytes" in report.message
+            assert f"{limit >> 20:,} MiB (attempt.memory_bytes" in report.message
             assert report.position is not None and report.position.offset == 5
             assert "in hoards" in report.traceback
             child = cluster.job(
@@ -149,13 +149,13 @@ def watched(limit: int = 100, token: int = 7) -> WatchedAttempt:
 def size(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Fake the memory size of every process."""
     sizes = [0]
-    monkeypatch.setattr(resources, "process_tree_bytes", lambda pid: sizes[0])
+    monkeypatch.setattr(resources, "attempt_bytes", lambda pid, limit: sizes[0])
     return sizes
 
 
 def test_kill_follows_warning_after_grace_period(size: list[int]) -> None:
     """Code that catches MemoryError must be killed eventually, but other code needs time to report the error."""
-    watch = MemoryWatch()
+    watch = MemoryWatch(1_000)
     size[0] = 100
     assert list(watch.check([watched()], 0.0)) == []
     size[0] = 101
@@ -168,7 +168,7 @@ def test_kill_follows_warning_after_grace_period(size: list[int]) -> None:
 
 def test_grace_period_resets_when_usage_drops(size: list[int]) -> None:
     """An attempt that released retained memory must not be killed immediately the next time."""
-    watch = MemoryWatch()
+    watch = MemoryWatch(1_000)
     for now in (0.0, 10.0):
         size[0] = 101
         assert list(watch.check([watched()], now)) == [(watched(), None)]
@@ -179,13 +179,23 @@ def test_grace_period_resets_when_usage_drops(size: list[int]) -> None:
 def test_twice_the_limit_is_killed_immediately(size: list[int]) -> None:
     """One second is enough to exhaust a small machine's memory."""
     size[0] = 200
-    assert list(MemoryWatch().check([watched()], 0.0)) == [(watched(), 200)]
+    assert list(MemoryWatch(1_000).check([watched()], 0.0)) == [(watched(), 200)]
+
+
+def test_attempt_that_endangers_the_machine_is_killed_immediately(
+    size: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Twice its limit is more than the machine has."""
+    monkeypatch.setattr(resources, "machine_bytes", lambda: 1_000)
+    watch = MemoryWatch(750)
+    for size[0], verdict in [(790, None), (810, 810)]:
+        assert watch.check([watched(750)], 0.0) == [(watched(750), verdict)]
 
 
 def test_attempt_without_limit_or_pid_is_ignored(size: list[int]) -> None:
     """0 means unknown."""
     size[0] = 1 << 40
-    assert list(MemoryWatch().check([watched(limit=0), WatchedAttempt(1, Token(7), 0, 100)], 0.0)) == []
+    assert list(MemoryWatch(1_000).check([watched(limit=0), WatchedAttempt(1, Token(7), 0, 100)], 0.0)) == []
 
 
 def test_slots_divide_worker_or_machine_memory() -> None:
@@ -203,3 +213,11 @@ def test_child_process_memory_is_counted() -> None:
         child.stdout.readline()
         assert resources.process_tree_bytes(os.getpid()) - resources.private_bytes(os.getpid()) >= 64 << 20
         child.stdin.close()
+
+
+@linux
+def test_pages_that_forks_share_count_once() -> None:
+    code = "import os; held = b'x' * (100 << 20); os.fork(); os.fork(); os.write(1, b'.'); os.read(0, 1)"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout.read(4) == b"...."
+        assert 100 << 20 < resources.attempt_bytes(child.pid, limit=200 << 20) < 200 << 20
