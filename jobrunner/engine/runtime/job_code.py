@@ -31,7 +31,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_work import process_environment, run_or_reuse
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.reduce_task import run_reduce
-from jobrunner.engine.runtime.user_code import detecting_unawaited_coroutines
+from jobrunner.engine.runtime.user_code import detecting_unawaited_coroutines, failing_if_interrupted
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
@@ -86,7 +86,8 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
-        with detecting_unawaited_coroutines():
+        # The result of an interrupted attempt must not be stored for `resume` either.
+        with failing_if_interrupted(), detecting_unawaited_coroutines():
             result = run_task(run, self.plan, self.functions, progress, tracker)
         notes = msgspec.structs.replace(
             result.notes,

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from itertools import chain, compress, repeat
 from operator import length_hint
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
@@ -68,6 +68,8 @@ _FAST_STEP_S = 0.001
 _SLOW_STEP_S = 0.05
 
 _STEP_MAX = 4_096
+
+_memory_interrupt: MemoryError | None = None
 
 
 class UserCodeError(Exception):
@@ -345,6 +347,28 @@ def detecting_unawaited_coroutines() -> Iterator[None]:
             warnings.filters.remove(_UNAWAITED_FILTER)  # type: ignore[attr-defined]
     if dropped:
         raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_HINT}")
+
+
+def interrupt_for_memory(message: str) -> NoReturn:
+    """Raise MemoryError, and fail the attempt even if its code catches that. The process must run no further one."""
+    global _memory_interrupt
+    _memory_interrupt = MemoryError(message)
+    raise _memory_interrupt
+
+
+@contextmanager
+def failing_if_interrupted() -> Iterator[None]:
+    """After `interrupt_for_memory`, end the block with that error, whatever the block returns or raises.
+
+    User code may take the error for the fault of a record, and libraries turn it into errors of their own.
+    """
+    try:
+        yield
+    except BaseException as error:
+        if _memory_interrupt is None or original_error(error) is _memory_interrupt:
+            raise
+    if _memory_interrupt is not None:
+        raise _memory_interrupt
 
 
 def _is_in_event_loop() -> bool:

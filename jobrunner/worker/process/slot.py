@@ -30,7 +30,12 @@ from jobrunner.engine.functions.user_function import set_isolation
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
-from jobrunner.engine.runtime.user_code import describe_failure, original_error
+from jobrunner.engine.runtime.user_code import (
+    describe_failure,
+    failing_if_interrupted,
+    interrupt_for_memory,
+    original_error,
+)
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners
@@ -56,7 +61,13 @@ from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
 from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
 from jobrunner.worker.process.thread_pools import resize_thread_pools
-from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, process_tree_bytes
+from jobrunner.worker.resources import (
+    GRACE_S,
+    MEMORY_SIGNAL,
+    VISIBLE_GPUS,
+    attempt_bytes,
+    memory_message,
+)
 
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.isolated_calls import FunctionProcesses
@@ -180,7 +191,8 @@ class SlotProcess:
                 keep_freed_memory(run.memory_bytes)
 
             try:
-                report = self._run(run)
+                with failing_if_interrupted():
+                    report = self._run(run)
             finally:
                 self._memory_bytes = 0
 
@@ -309,21 +321,22 @@ class SlotProcess:
 
     def _on_memory_signal(self, number: int, frame: FrameType | None) -> None:
         """Raise MemoryError in user code if the attempt is still over its memory limit."""
-        if (
-            process_tree_bytes(os.getpid()) > self._memory_bytes > 0
-            and time.monotonic() - self._returned_memory_at >= GRACE_S
-        ):
+        # Ignore further signals while this one is handled, and for good once the error is raised.
+        limit = self._memory_bytes
+        self._memory_bytes = 0
+        if not limit:
+            return
+
+        size = attempt_bytes(os.getpid(), limit=limit)
+        if size > limit and time.monotonic() - self._returned_memory_at >= GRACE_S:
             return_freed_memory()
             self._returned_memory_at = time.monotonic()
-        size = process_tree_bytes(os.getpid())
-        if size <= self._memory_bytes:
-            # The memory belonged to the previous attempt, or was only retained by the allocator.
-            return
-        limit = self._memory_bytes
-        # Raise only once, so that reporting the failure is not interrupted.
-        self._memory_bytes = 0
-        if limit:
-            raise MemoryError(memory_message(size, limit))
+            size = attempt_bytes(os.getpid(), limit=limit)
+        if size > limit:
+            interrupt_for_memory(memory_message(size, limit))
+
+        # The memory belonged to the previous attempt, or was only retained by the allocator.
+        self._memory_bytes = limit
 
 
 def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None:
