@@ -127,6 +127,7 @@ class StageStatus(Value, frozen=True):
     `resources` is the request of each task. `filtered_rows` counts the rows that the key filters of joins have
     removed after they were read, and `skipped_files` the files that they ruled out by their partition values.
     `input_bytes` includes what a reader skips. `seconds` is the time that its finished tasks took together.
+    `learned_memory_bytes` is the larger request with which tasks start since two of them have needed it, or 0.
     """
 
     name: StageName
@@ -151,6 +152,7 @@ class StageStatus(Value, frozen=True):
     filtered_rows: int = 0
     seconds: float = 0.0
     skipped_files: int = 0
+    learned_memory_bytes: int = 0
 
 
 def describe_totals(stage: StageStatus) -> str:

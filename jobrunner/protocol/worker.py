@@ -380,6 +380,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.
     stage_tasks: int = 0  # The number of tasks of its stage. Lower than in the plan if partitions were coalesced.
     isolation: IsolationLevel = IsolationLevel.NONE  # Raised if an earlier attempt has crashed.
+    needs_fresh_process: bool = False  # What other tasks have left in a process must not count toward its memory.
     suspects_gpu: bool = False  # If its last calls all fail, it fails too, so that another GPU gets their records.
 
     @property

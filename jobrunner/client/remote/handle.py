@@ -44,6 +44,7 @@ from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
 from jobrunner.support.spec.file_counts import bad_input_warnings
 from jobrunner.support.spec.params import unread_warnings
+from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.cluster_connection import ClusterConnection
@@ -384,11 +385,16 @@ def bad_input_lines(status: JobStatus, *, keeps_output: bool) -> Iterator[str]:
 
 
 def job_warnings(status: JobStatus) -> Iterator[str]:
-    """Yield a successful job's warnings: unused parameters, slow setups, and warnings from its tasks."""
+    """Yield a successful job's warnings: unused parameters, increased memory, slow setups, and those of tasks."""
     yield from unread_warnings(status.notes.params_read, status.notes.params_unset)
     for warning in status.notes.warnings:
         yield f"on a worker: {warning}"
     for stage in status.stages:
+        if learned_mib := stage.learned_memory_bytes >> 20:
+            yield (
+                f"tasks of {stage.label or stage.name} ran out of memory, so the others started with "
+                f"{learned_mib} MiB; {option('memory', f'{learned_mib}MiB')} saves the failed attempts"
+            )
         for function in stage.functions:
             is_slow = function.setup_seconds >= max(_SLOW_SETUP_S, function.seconds / 2)
             if is_slow and stage.tasks > 1 and not function.has_slot_setup:

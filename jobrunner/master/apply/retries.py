@@ -21,7 +21,12 @@ from jobrunner.protocol.values import (
     TaskKind,
 )
 from jobrunner.protocol.worker import AttemptFailure, Denial, Verdict
-from jobrunner.support.ids import SessionId
+from jobrunner.support.ids import SessionId, Token
+
+_MEMORY_REMEDY = (
+    "Raise worker.memory_bytes or add a larger worker, or make a task hold less: use more mappers or reducers, "
+    "smaller batches, or no on_error= for a large generator"
+)
 
 
 def fail_attempt(
@@ -75,11 +80,19 @@ def fail_attempt(
         # The next attempt gets more memory, so this failure is not counted.
         return Verdict.ACCEPTED
 
+    message = failure.message
+    if failure.cause == EndCause.MEMORY and running.kind not in COMMIT_KINDS:
+        # Earlier tasks may have leaked memory into the process, so one more attempt gets a fresh one.
+        fresh_after = stage.exhausted.setdefault(partition, Token(state.locks.last_token))
+        is_permanent = failure.token > fresh_after
+        step = job.submit.labels.get(stage.spec.name) or f"the stage {stage.spec.name}"
+        message = f"{step} ran out of memory, and no worker has more: {message}. {_MEMORY_REMEDY}"
+
     stage.faults.setdefault(partition, []).append(session.place)
     if len(stage.faults[partition]) >= job.submit.failures_max or is_permanent:
         error = JobError(
             kind=failure.cause,
-            message=failure.message,
+            message=message,
             task=str(failure.attempt.task),
             attempt=str(failure.attempt),
             traceback=failure.traceback or None,

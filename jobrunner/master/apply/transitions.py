@@ -504,6 +504,7 @@ def _finish(
 
     stage.transition(item.attempt.partition, TaskEvent.FINISHED)
     stage.memory.pop(item.attempt.partition, None)
+    stage.exhausted.pop(item.attempt.partition, None)
     if (losses := job.losses.get(stage.spec.name)) is not None:
         losses.pop(item.attempt.partition, None)
         if not losses:

@@ -37,7 +37,17 @@ from jobrunner.support.ids import JobId, MemberId
 PART_ROWS = 2048
 
 _COLUMNS = ("state", *TASK_COLUMNS)
-_BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving", "speculative", "memory", "isolated")
+_BY_PARTITION = (
+    "running",
+    "earlier",
+    "faults",
+    "corruptions",
+    "moving",
+    "speculative",
+    "memory",
+    "isolated",
+    "exhausted",
+)
 # Large fields are hashed in slices or in part. `runs` is only for display, and `index` is derived.
 _LARGE_STAGE_FIELDS = {*_COLUMNS, *_BY_PARTITION, "spec", "reopened", "runs", "index"}
 _LARGE_JOB_FIELDS = {"submit", "stages", "commit_stages", "tally", "unsuccessful", "history", "exclusions", "losses"}

@@ -252,6 +252,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         earlier=earlier_attempt(state, stage, running.attempt.partition),  # Output to copy from a draining worker.
         stage_tasks=stage.spec.tasks,
         isolation=stage.isolated.get(running.attempt.partition, IsolationLevel.NONE),
+        needs_fresh_process=running.attempt.partition in stage.exhausted,
         suspects_gpu=bool(running.size.milli_gpus) and may_fail_once,
     )
 

@@ -457,8 +457,8 @@ class JobRecord(msgspec.Struct):
         # A process keeps its GPUs until it exits.
         if len(self.requests()) > 1 or self.submit.resources.milli_gpus:
             return False
-        # `memory` lists the tasks that ran out of memory and now request more than a waiting attempt may hold.
-        return not any(stage.memory for stage in self.stages.values() if stage.was_complete)
+        # Tasks that ran out of memory now request more than a waiting attempt may hold.
+        return not any(stage.has_increased_memory for stage in self.stages.values() if stage.was_complete)
 
     def open_stages(self) -> list[StageRecord]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""

@@ -6,7 +6,7 @@ masters and workers only have to count slots and GPUs.
 An elastic worker is different: an external scheduler has reserved each of its slots for one task with a given request.
 
 An attempt that runs out of memory is retried with twice as much, up to the memory of the largest worker. Only a failure
-at that size counts as a task failure.
+at that size counts as a task failure. Once two tasks of a stage have needed more, its other tasks start with that much.
 
 All functions are deterministic, because every master must reach the same state.
 """
@@ -71,7 +71,7 @@ def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool
         if resources.milli_gpus or any(slots_for(resources, shape) != 1 for shape in shapes):
             return True
     return any(
-        stage.memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
+        stage.has_increased_memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
         for name, stage in job.stages.items()
     )
 
@@ -82,30 +82,41 @@ def task_resource_request(
     """Return a task's resource request, given the shapes of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
-    resources = stage.spec.resources
-    # Set if the task has run out of memory.
-    increased_bytes = stage.memory.get(partition, 0)
-    if increased_bytes:
-        possible_bytes = min(increased_bytes, largest_memory(shapes, resources) or increased_bytes)
-        resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible_bytes))
+    resources = _stage_request(job, stage, shapes, task_bytes=stage.memory.get(partition, 0))
     if job.losses and job.runs_alone(stage, partition):
         return WholeWorker(*astuple(resources))
     return resources
 
 
-def count_requests(
-    job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape], *, state: TaskState = TaskState.OPEN
-) -> Counter[ResourceRequest]:
-    """Count the open or the running tasks of a stage by their resource requests. Copies request nothing."""
-    total = stage.open_count if state is TaskState.OPEN else len(stage.running)
+def _stage_request(
+    job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape], *, task_bytes: int = 0
+) -> ResourceRequest:
+    """Return the request of a stage's tasks. `task_bytes` is the increased memory of one that has run out."""
+    resources = stage.spec.resources
+    if not stage.has_increased_memory:
+        return resources
+
+    # If some workers lack access, a task that has not run out of memory must remain free to use the small ones.
+    largest_bytes = largest_memory(shapes, resources)
+    learned_bytes = stage.learned_memory_bytes
+    if job.exclusions.has_any and largest_bytes:
+        learned_bytes = min(learned_bytes, *(capacity.memory_bytes for _, capacity in shapes))
+
+    increased_bytes = max(task_bytes, learned_bytes)
+    possible_bytes = min(increased_bytes, largest_bytes or increased_bytes)
+    return replace(resources, memory_bytes=max(resources.memory_bytes, possible_bytes))
+
+
+def count_requests(job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape]) -> Counter[ResourceRequest]:
+    """Count the open tasks of a stage by their resource requests. Copies request nothing."""
     counts = Counter[ResourceRequest]()
-    total -= sum(stage.state_of(partition) == state for partition in stage.moving)
+    total = stage.open_count - sum(stage.state_of(partition) == TaskState.OPEN for partition in stage.moving)
     for partition in stage.memory:
-        if stage.state_of(partition) == state and partition not in stage.moving:
+        if stage.state_of(partition) == TaskState.OPEN and partition not in stage.moving:
             resources = task_resource_request(job, stage, partition, shapes)
             counts[plain_request(resources)] += 1
     if ordinary_count := total - counts.total():
-        counts[stage.spec.resources] += ordinary_count
+        counts[_stage_request(job, stage, shapes)] += ordinary_count
     return counts
 
 
@@ -113,7 +124,7 @@ def has_fitting_task(job: JobRecord, stages: Iterable[StageRecord], shapes: Iter
     """Return whether a worker of one of these shapes could run an open task of these stages."""
     for stage in stages:
         requests: Iterable[ResourceRequest] = (stage.spec.resources,)
-        if stage.memory or stage.moving:
+        if stage.has_increased_memory or stage.moving:
             requests = count_requests(job, stage, shapes)
         if any(fits_any(resources, shapes) for resources in requests):
             return True
@@ -163,7 +174,13 @@ def grow_memory(
         increased_bytes = min(increased_bytes, bytes_max)
     if not stage.needs_slot(running.attempt.partition) or not previous_bytes or bytes_max <= previous_bytes:
         return False
-    stage.memory[running.attempt.partition] = increased_bytes
+    partition = running.attempt.partition
+    stage.memory[partition] = increased_bytes
+
+    largest = stage.largest_requests
+    largest[partition] = max(largest.get(partition, 0), min(increased_bytes, bytes_max))
+    if len(largest) > 2:
+        del largest[min(largest, key=largest.__getitem__)]
     return True
 
 

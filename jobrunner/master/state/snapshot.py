@@ -79,6 +79,8 @@ class _StageImage(_Image, frozen=True):
     slices: list[Slice]
     moving: dict[int, None]
     isolated: dict[int, IsolationLevel]
+    largest_requests: dict[int, int]
+    exhausted: dict[int, Token]
 
 
 class _JobImage(_Image, frozen=True):

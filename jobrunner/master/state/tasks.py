@@ -153,6 +153,10 @@ class StageRecord(msgspec.Struct):
     slices: list[Slice] = msgspec.field(default_factory=list)  # Each task's input, if partitions were rebalanced.
     # Increased memory request, in bytes, of tasks that ran out of memory.
     memory: dict[int, int] = msgspec.field(default_factory=dict)
+    # The two largest entries that `memory` has had, by partition.
+    largest_requests: dict[int, int] = msgspec.field(default_factory=dict)
+    # The tasks that have exceeded the largest worker's memory. Attempts after this token get a fresh process.
+    exhausted: dict[int, Token] = msgspec.field(default_factory=dict)
     outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs stored on each worker.
     # Histogram of finished attempts' run times: bucket N covers [2^(N-1), 2^N) ms.
     run_times: list[int] = msgspec.field(default_factory=list)
@@ -194,6 +198,18 @@ class StageRecord(msgspec.Struct):
     def awaits_slot(self, partition: int) -> bool:
         """Return whether a map or reduce task is open, and has more to do than to copy its output."""
         return self.state_of(partition) == TaskState.OPEN and partition not in self.moving
+
+    @property
+    def learned_memory_bytes(self) -> int:
+        """The increased memory that two tasks have needed, and that the others therefore start with, or 0."""
+        if len(self.largest_requests) < 2:
+            return 0
+        return min(self.largest_requests.values())
+
+    @property
+    def has_increased_memory(self) -> bool:
+        """True if a task may request more memory than the stage's specification says."""
+        return bool(self.memory or self.learned_memory_bytes)
 
     def state_of(self, partition: int) -> TaskState:
         if partition < len(self.state):

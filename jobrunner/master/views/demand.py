@@ -10,7 +10,6 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, count_requests
-from jobrunner.master.state.tasks import TaskState
 from jobrunner.master.views.jobs import outputs_needed
 from jobrunner.master.views.wait_reasons import WaitReason, with_wait_reason
 from jobrunner.protocol.client import JobState, WorkRetention
@@ -69,8 +68,11 @@ def _demand_of(state: MasterState, job: JobRecord, rule: PlacementRule) -> Count
     shapes = state.assigned.shapes
     if job.phase is JobPhase.RUNNING or (job.phase is JobPhase.QUEUED and not job.lacks_lock):
         for stage in job.stages.values():
-            running += count_requests(job, stage, shapes, state=TaskState.RUNNING)
-            running[stage.spec.resources] += len(stage.speculative)
+            # The stage's request may have grown since an attempt got its slot. A copy takes no slot.
+            for attempt in stage.attempts():
+                reserved = state.sessions.live[attempt.session].capacity.reserved
+                if attempt.size.slots:
+                    running[reserved.request if reserved else stage.spec.resources] += 1
             if job.may_start(stage):
                 waiting += count_requests(job, stage, shapes)
 

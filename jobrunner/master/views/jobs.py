@@ -235,7 +235,13 @@ def _stage_status(job: JobRecord, stage: StageRecord) -> StageStatus:
     }
     attempts["started"] -= attempts.pop(EndCause.UNSTARTED, 0)
     status = base_stage_status(job.submit, stage.spec, job.tally, done=stage.done)
-    return replace(status, running=len(stage.running), attempts=attempts, run_s=_quartiles(stage.run_times))
+    return replace(
+        status,
+        running=len(stage.running),
+        attempts=attempts,
+        run_s=_quartiles(stage.run_times),
+        learned_memory_bytes=stage.learned_memory_bytes,
+    )
 
 
 def _quartiles(run_times: Sequence[int]) -> Quartiles | None:

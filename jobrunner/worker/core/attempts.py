@@ -558,7 +558,7 @@ class AttemptTable:
         slots_max = self.slots_max if runs_user_code else _COMMIT_SLOTS_MAX
         # An isolated attempt runs user code in child processes, which only a fresh slot can fork safely. No slot has
         # the owner "", so asking for that owner always yields a new slot.
-        reusable_owner = JobId("") if attempt.start.isolation else owner
+        reusable_owner = JobId("") if attempt.start.isolation or attempt.start.needs_fresh_process else owner
         choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self._gpus_for(attempt))
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
         if not choice.has_capacity:

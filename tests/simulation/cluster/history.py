@@ -396,7 +396,8 @@ class ControlHistory:
         }
         self._world.mark(f"job failed: {kind}")
         worst = max((len(tokens) for task, tokens in self._charges.items() if task.job == id), default=0)
-        charged = kind in set(COUNTS_AS_FAILURE) and (id in self._hopeless or worst >= job.submit.failures_max)
+        failures_max = min(2, job.submit.failures_max) if kind == EndCause.MEMORY else job.submit.failures_max
+        charged = kind in set(COUNTS_AS_FAILURE) and (id in self._hopeless or worst >= failures_max)
         if not allowed.get(kind, charged):
             raise Broken(f"{id} failed with {job.error}, but no such fault was injected")
 

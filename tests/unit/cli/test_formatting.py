@@ -66,6 +66,7 @@ def test_status_json_matches_contract() -> None:
                 "input_bytes": None,
                 "filtered_rows": 0,
                 "skipped_files": 0,
+                "learned_memory_bytes": 0,
                 "functions": [],
                 "operation": None,
                 "resources": {"cpus": None, "memory_bytes": None, "gpus": 0, "labels": {}},

@@ -184,6 +184,21 @@ def test_task_that_runs_out_of_memory_gets_a_larger_reservation_up_to_a_limit() 
     assert cluster.masters.job is JobState.FAILED
 
 
+def test_stage_that_has_learned_its_memory_gets_larger_reservations() -> None:
+    cluster = ElasticCluster()
+    cluster.masters.submit(maps=40, reduces=0)
+    cluster.step(20)
+    for session, start in cluster.masters.running("map")[:2]:
+        cluster.masters.fail(session, start, cause=EndCause.MEMORY)
+
+    limits = {}
+    for _ in range(40):
+        cluster.step(15)
+        limits |= {start.attempt.partition: start.size.memory_bytes for _, start in cluster.masters.running("map")}
+        cluster.masters.finish_all("map")
+    assert (limits[2], limits[39]) == (GIB, 2 * GIB)
+
+
 def test_worker_with_notice_is_replaced_at_once_and_stops_before_the_deadline() -> None:
     cluster = ElasticCluster(workers_max=1)
     cluster.masters.submit(maps=1, reduces=0)

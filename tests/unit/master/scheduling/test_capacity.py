@@ -1,5 +1,6 @@
 """Placement of tasks that need several slots, extra memory or GPUs, without starvation."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -91,16 +92,35 @@ def test_other_tasks_run_while_one_waits_for_gpu(cluster: FakeCluster) -> None: 
 def test_out_of_memory_task_is_retried_with_double_memory(cluster: FakeCluster) -> None:  # noqa: F811
     """A partition's size is often unknown in advance, so only a failure with a whole worker is charged."""
     cluster.register(0, slots=4, capacity=WORKER)
-    start(cluster, maps=1, reduces=1, failures_max=2)
+    start(cluster, maps=1, reduces=1, failures_max=4)
     seen = []
     while cluster.job == JobState.RUNNING:
         (session, one), *_ = running(cluster)
         seen.append((one.size.slots, one.size.memory_bytes // GIB, cluster.state.jobs[JOB].stages["map"].fault_count))  # type: ignore[index]
+        assert one.needs_fresh_process == (len(seen) == 4)
         cluster.fail(session, one, EndCause.MEMORY)
         cluster.tick()
         cluster.tick()
     assert seen == [(1, 0, 0), (2, 4, 0), (4, 8, 0), (4, 8, 1)]
     assert cluster.job == JobState.FAILED
+
+
+@pytest.mark.parametrize(("hungry", "last_gib"), [({0, 1}, 4), ({0}, 0)])
+def test_stage_learns_from_two_tasks(hungry: set[int], last_gib: int, cluster: FakeCluster) -> None:  # noqa: F811
+    """One large task says nothing about the others, even if it has to grow twice."""
+    cluster.register(0, slots=4, capacity=WORKER)
+    start(cluster, maps=40, reduces=1)
+    needed_gib = {partition: 8 if partition == 0 else 4 for partition in hungry}
+    given_gib = {}
+    while 39 not in given_gib:
+        for session, one in running(cluster):
+            partition = one.attempt.partition
+            given_gib[partition] = one.size.memory_bytes // GIB
+            if given_gib[partition] < needed_gib.get(partition, 0):
+                cluster.fail(session, one, EndCause.MEMORY)
+        cluster.finish_all("map")
+        cluster.tick()
+    assert given_gib[39] == last_gib
 
 
 def test_job_that_fits_no_worker_reports_it(cluster: FakeCluster) -> None:  # noqa: F811
