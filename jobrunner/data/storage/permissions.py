@@ -6,6 +6,7 @@ that may write to the parent, since those could replace the directory anyway. Ex
 
 import os
 import stat
+import subprocess
 from contextlib import suppress
 
 from jobrunner.data.storage.client_cache import refresh
@@ -34,26 +35,45 @@ def make_sqlite_file(path: str) -> None:
 def make_output_directory(path: str) -> None:
     """Create one directory. Raises OSError, as `os.mkdir` does."""
     parent_path = os.path.dirname(path)
-    os.mkdir(path)
+    parent = os.stat(parent_path)
+    bits = _inherited_bits(parent.st_mode, has_same_group=True)
+    # With an ACL, the group's bits are only a mask, and the default ACL says what is inherited.
+    if not bits or has_acl(parent_path) or is_temporary_directory(path):
+        os.mkdir(path)
+        return
 
+    # For a user outside the directory's group, chmod would clear the setgid bit.
+    is_member = os.geteuid() == 0 or parent.st_gid in (os.getegid(), *os.getgroups())
+    if parent.st_mode & stat.S_ISGID and not is_member:
+        _make_with_wider_umask(path, bits)
+        return
+
+    os.mkdir(path)
     # Another process may have removed the directory, and some file systems have fixed modes.
     with suppress(OSError):
-        parent = os.stat(parent_path)
-        if not parent.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-            return
-        # With an ACL, the group's bits are only a mask, and the default ACL says what is inherited.
-        if has_acl(parent_path) or is_temporary_directory(path):
-            return
+        _add_inherited_bits(path, parent)
 
-        # Others may write to the parent, so the path could be a symbolic link by now.
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        try:
-            created = os.fstat(descriptor)
-            bits = _inherited_bits(parent.st_mode, has_same_group=created.st_gid == parent.st_gid)
-            if bits & ~created.st_mode:
-                os.fchmod(descriptor, stat.S_IMODE(created.st_mode) | bits)
-        finally:
-            os.close(descriptor)
+
+def _add_inherited_bits(path: str, parent: os.stat_result) -> None:
+    # Others may write to the parent, so the path could be a symbolic link by now.
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        created = os.fstat(descriptor)
+        bits = _inherited_bits(parent.st_mode, has_same_group=created.st_gid == parent.st_gid)
+        if bits & ~created.st_mode:
+            os.fchmod(descriptor, stat.S_IMODE(created.st_mode) | bits)
+    finally:
+        os.close(descriptor)
+
+
+def _make_with_wider_umask(path: str, bits: int) -> None:
+    """Create a directory in a child process, because all threads of this one share their umask."""
+    group, others = stat.filemode(bits)[4:7], stat.filemode(bits)[7:]
+    allowed = f"g+{group},o+{others}".replace("-", "")
+    command = ["/bin/sh", "-c", f'umask {allowed} && command -p mkdir -- "$0"', path]
+    if subprocess.run(command, stderr=subprocess.DEVNULL, check=False).returncode:
+        # This raises the same error, with its number.
+        os.mkdir(path)
 
 
 def make_output_directories(path: str) -> None:

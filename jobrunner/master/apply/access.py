@@ -411,7 +411,7 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
         return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
     advice = "use storage that the workers share with the submitter"
     if all(denial.reason.endswith("Permission denied") for _, denial in denials):
-        advice = "give the workers' user access, for example through a common group and a setgid directory"
+        advice = "give the workers' user access, as with a common group and a directory that is setgid, not sticky"
     if len(paths - {OUTPUT_PATH}) > 1:
         advice += "; or set input.split_files_max = 1, so that no map needs two inputs"
     return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
