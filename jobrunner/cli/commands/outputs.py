@@ -14,6 +14,7 @@ from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
 from jobrunner.cli.output.formatting import to_json
 from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions
 from jobrunner.data.storage.urls import is_local
+from jobrunner.protocol.default_options import set_defaults
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, Unavailable
 from jobrunner.support.settings.loader import load_settings
 
@@ -167,7 +168,7 @@ def compact(
     """
     from jobrunner.commit.lakehouse import compaction
 
-    with _storage_options([table], config, sets).applied():
+    with set_defaults({"settings": load_settings(config, sets or ())}):
         report = compaction.compact(table, format)
     if as_json:
         print(to_json(report))

@@ -133,6 +133,9 @@ class _Compaction:
         settings = checked_settings(configured_options().get("settings")).output
         check_file_system(self._snapshot.location, settings, role="table")
         check_file_system(address.catalog_file, settings, role="catalog", is_sqlite=True)
+        for path in (self._snapshot.location, address.catalog_file):
+            if os.path.exists(path) and not os.access(path, os.W_OK):
+                raise SpecError(f"cannot compact {address}: no permission to write {path}; its owner can chmod g+w it")
 
         self._schema = self._snapshot.compacted_schema()
         self._directory = open_directory(self._snapshot.location)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.faults.hosts.deployment import Deploy, Deployment
-from tests.faults.hosts.namespaces import SHARED
+from tests.faults.hosts.namespaces import SHARED, UIDS
 from tests.support.commits.destinations import read_ids
 
 PRELUDE = f"""
@@ -44,6 +44,8 @@ def test_two_nights_and_a_compaction_of_delta(cluster: Deployment) -> None:
 
 def test_two_nights_of_iceberg(cluster: Deployment) -> None:
     run_as_ann(cluster, f"kind = 'iceberg'{NIGHTS}")
+    error = run_as_ann(cluster, "jr.compact(shared / 'lake/shop/sales')", check=False)
+    assert "no permission to write" in error and "catalog.db" in error
 
 
 def test_temporary_results_stay_private(cluster: Deployment) -> None:
@@ -62,3 +64,9 @@ def test_sqlite_file_that_only_the_submitter_may_write_is_explained(cluster: Dep
     (cluster.shared / "shop.db").chmod(0o666)
     run_as_ann(cluster, "write('sqlite', rows_with(1), shared)")
     assert read_ids("sqlite", cluster.shared) == [1]
+
+
+def test_owner_outside_the_group_keeps_the_setgid_bit(cluster: Deployment) -> None:
+    cluster.client.run(f"install -d -o ann -g {UIDS['jobrunner']} -m 2775 {SHARED}/team")
+    run_as_ann(cluster, "write('delta', rows_with(1), shared / 'team')")
+    assert (cluster.shared / "team/tables/sales").stat().st_mode & 0o7777 == 0o2775

@@ -1,5 +1,6 @@
 """A bucket of SeaweedFS that is mounted with s3fs, which renames a directory object by object."""
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,6 +52,7 @@ def test_table_can_be_read_but_not_compacted(mount: Path, tmp_path: Path) -> Non
     assert jr.read_delta(mount / "copy").count(inline=True) == 1
     with pytest.raises(jr.SpecError, match=REFUSAL):
         jr.compact(mount / "copy")
+    run(sys.executable, "-m", "jobrunner", "compact", mount / "copy", "--set", f"output.trusted_mounts={mount}")
 
 
 def test_user_can_vouch_for_the_mount(mount: Path) -> None:
