@@ -12,7 +12,7 @@ import zlib
 from collections import ChainMap
 from collections.abc import Callable
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import cloudpickle
 import msgspec
@@ -187,6 +187,21 @@ def _make_cached_property(function: Callable[..., Any], name: str | None) -> "fu
     return instance
 
 
+def _reduce_type_variable(variable: TypeVar) -> Any:
+    reduce = cloudpickle.Pickler.dispatch_table[TypeVar]
+    try:
+        return reduce(variable)
+    except NameError:
+        # In `def f[T: Sequence]`, the bound may exist only under TYPE_CHECKING.
+        return reduce(_without_bound(variable))
+
+
+# The cache keeps all uses of a variable identical.
+@functools.lru_cache(maxsize=1024)
+def _without_bound(variable: TypeVar) -> object:
+    return type(variable)(variable.__name__)
+
+
 def _reduce_weak_dict(dictionary: Any) -> Any:
     return type(dictionary), (dict(dictionary),)
 
@@ -194,6 +209,7 @@ def _reduce_weak_dict(dictionary: Any) -> Any:
 REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
     {
         CodeType: _reduce_code,
+        TypeVar: _reduce_type_variable,
         functools.cached_property: _reduce_cached_property,
         weakref.WeakKeyDictionary: _reduce_weak_dict,  # functools.singledispatch uses one.
         weakref.WeakValueDictionary: _reduce_weak_dict,
