@@ -92,6 +92,9 @@ class Fingerprinter:
             parts += [(name, member._value_) for name, member in members.items()]
         elif has_custom_metaclass(cls):  # For example pydantic's, which compiles field defaults.
             with contextlib.suppress(Exception):
+                # A model that names a later class has only placeholders until its first use.
+                if vars(cls).get("__pydantic_complete__") is False:
+                    cls.model_rebuild(raise_errors=False)  # type: ignore[attr-defined]
                 parts += [(parameter.name, parameter.default) for parameter in signature_of(cls).parameters.values()]
                 parts.append(vars(cls).get("model_config"))
 

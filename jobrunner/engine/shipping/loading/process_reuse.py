@@ -156,7 +156,8 @@ def _user_referents(value: Any, names: set[str]) -> Iterable[object] | None:
         return _referents(value, names)
 
     parts: list[object] = list(value.__bases__)
-    for name, member in vars(value).items():
+    # Inspecting a lazy member, such as pydantic's, may change the class.
+    for name, member in list(vars(value).items()):
         # Python and dataclasses generate special attributes.
         is_special = name.startswith("__")
         if not is_special or (hasattr(member, "__code__") and not _is_generated(member.__code__)):
