@@ -71,7 +71,7 @@ class Pair(NamedTuple):
     both: {hint}
 
 @dataclass
-class Row:
+class Row{bounded}:
     values: {hint}
 
 @contextlib.contextmanager
@@ -97,6 +97,39 @@ if {condition}:
 @pytest.mark.parametrize("condition", ["True", "__name__ == '__main__'"], ids=["notebook", "guard"])
 def test_annotations_reach_workers_even_with_undefined_names(tmp_path: Path, condition: str) -> None:
     hint = "Sequence[int]" if sys.version_info >= (3, 14) else "'Sequence[int]'"
+    bounded = "[T: Sequence]" if sys.version_info >= (3, 12) else ""
     program = tmp_path / "program.py"
-    program.write_text(ANNOTATED.format(hint=hint, condition=condition))
+    program.write_text(ANNOTATED.format(hint=hint, bounded=bounded, condition=condition))
     subprocess.run([sys.executable, program], cwd=tmp_path, check=True, timeout=120)
+
+
+MODELS = """
+import msgspec, pydantic
+import jobrunner as jr
+
+class Order(pydantic.BaseModel):
+    item: "Item"
+
+class Item(pydantic.BaseModel):
+    cents: int
+
+class Tip(msgspec.Struct):
+    cents: int = 0
+
+if {condition}:
+    items = jr.from_items([dict(cents=5)])
+    print(items.map(lambda item: Order(item=item).item.cents, timeout=60).collect(masters=1))
+    print(items.map(lambda item: msgspec.to_builtins(msgspec.convert(item, Tip))).collect(masters=1))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("condition", ["True", "__name__ == '__main__'"], ids=["notebook", "guard"])
+def test_models_keep_their_fields_or_are_refused(tmp_path: Path, condition: str) -> None:
+    program = tmp_path / "program.py"
+    program.write_text(MODELS.format(condition=condition))
+    done = subprocess.run([sys.executable, program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    if condition == "True":
+        assert done.stdout == "[5]\n" and "__main__.Tip cannot be pickled" in done.stderr, done.stderr
+    else:
+        assert done.stdout == "[5]\n[{'cents': 5}]\n", done.stderr

@@ -42,7 +42,7 @@ from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_mod
 from jobrunner.engine.shipping.loading.process_settings import read_settings
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
-from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, struct_options
 from jobrunner.support.annotations import annotations_of
 from jobrunner.support.spec.params import Params
 
@@ -481,11 +481,8 @@ class _StageSnapshot(JobSnapshot):
             name: internals[name] for name in internals if name != "__firstlineno__" and not _DERIVED.fullmatch(name)
         }
 
-        # A Struct's options are not in its `__dict__`.
         if issubclass(cls, msgspec.Struct):
-            config = cls.__struct_config__
-            internals |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
-            internals["fields"] = cls.__struct_encode_fields__, cls.__struct_defaults__
+            internals |= struct_options(cls)
         return internals
 
     def _represent_function(self, function: FunctionType) -> Any:

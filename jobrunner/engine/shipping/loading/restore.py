@@ -239,7 +239,8 @@ class _Restorer(Fingerprinter):
             if record.skeleton is None:
                 raise Fatal(
                     f"class {record.name} cannot be pickled, and the import on this worker does not reproduce it; "
-                    "define it at the top level of a module, independent of files and environment"
+                    "define it at the top level of a module, independent of files and environment, and start the job "
+                    'under `if __name__ == "__main__":`'
                 )
             cls = _SnapshotUnpickler(record.skeleton, self._resolve).load()
             self._pending_internals += [(cls, name, data) for name, data in record.internals.items()]

@@ -532,7 +532,7 @@ class JobSnapshot(Fingerprinter):
             name=name,
             place=self._class_place(number),
             shape=self._shapes[number],
-            skeleton=skeleton,
+            skeleton=None if _is_compiled_struct(cls) else skeleton,
             internals=internals,
         )
 
@@ -661,6 +661,23 @@ def _reduce_alias(alias: Any) -> tuple[object, ...]:
 
 def _reduce_class(cls: type) -> Any:
     return cloudpickle.cloudpickle._dynamic_class_reduce(cls)
+
+
+def _is_compiled_struct(cls: type) -> bool:
+    """Return whether msgspec has fixed fields or options when it created the class, which a rebuilt one would lack."""
+    if not issubclass(cls, msgspec.Struct):
+        return False
+    if annotations_of(cls) or "__post_init__" in vars(cls):
+        return True
+    base = next(base for base in cls.__bases__ if issubclass(base, msgspec.Struct))
+    return struct_options(cls) != struct_options(base)
+
+
+def struct_options(cls: type[msgspec.Struct]) -> dict[str, object]:
+    """Return the options and fields of a Struct, which are not in its `__dict__`."""
+    config = cls.__struct_config__
+    options = {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
+    return options | {"fields": (cls.__struct_encode_fields__, cls.__struct_defaults__)}
 
 
 def _is_dunder(name: str) -> bool:
