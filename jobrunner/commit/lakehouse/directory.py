@@ -78,6 +78,7 @@ class _LocalDirectory:
         return self._disk.read(f"{self.url}/{path}")
 
     def put(self, path: str, data: bytes) -> None:
+        refresh(f"{self.url}/{path}")
         self._create(path, lambda full_path: write_output_file(full_path, data))
         self.sync_names([path])
 
@@ -99,9 +100,12 @@ class _LocalDirectory:
         """Create a file and its parents. Retry if another job prunes the empty parents concurrently."""
         self._refuse_links(os.path.dirname(path))
         full_path = f"{self.url}/{path}"
-        for _ in range(_CREATE_TRIES):
+        for tries in range(_CREATE_TRIES):
             with contextlib.suppress(FileNotFoundError):
                 return create(full_path)
+            # A job may create thousands of directories, so the cache is suspected only after a second failure.
+            if tries:
+                refresh(full_path)
             with contextlib.suppress(FileNotFoundError):
                 if not os.path.isdir(self.url):
                     self._disk.make_parents(self.url)
@@ -115,6 +119,7 @@ class _LocalDirectory:
                 self._disk.sync_directory(f"{self.url}/{directory}")
 
     def files(self, directory: str) -> list[str]:
+        refresh(f"{self.url}/{directory}")
         self._refuse_links(directory)
         tree = os.walk(f"{self.url}/{directory}", onerror=raise_unless_absent)
         return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in tree for name in names)
@@ -132,6 +137,7 @@ class _LocalDirectory:
                 os.unlink(name, dir_fd=descriptor)
 
     def prune(self, directory: str, prefix: str = "") -> None:
+        refresh(f"{self.url}/{directory}")
         self._refuse_links(directory)
         subdirectories = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
         parents = list(_parents(directory))
@@ -144,8 +150,6 @@ class _LocalDirectory:
                 os.rmdir(path)
 
     def _refuse_links(self, directory: str) -> None:
-        """Take a fresh view of a directory, and raise OSError if a symbolic link leads to it."""
-        refresh(f"{self.url}/{directory}/")
         for path in (directory, *_parents(directory)):
             if path and os.path.islink(f"{self.url}/{path}"):
                 raise OSError(errno.ELOOP, f"{path} is a symbolic link, which may lead out of the table", self.url)
@@ -153,6 +157,7 @@ class _LocalDirectory:
     @contextlib.contextmanager
     def _open_without_links(self, directory: str) -> Iterator[int]:
         """Open a directory one component at a time, so that nobody can swap in a symbolic link after the check."""
+        refresh(f"{self.url}/{directory}")
         self._refuse_links(directory)
         with contextlib.ExitStack() as stack:
             descriptor = os.open(self.url, os.O_RDONLY | os.O_DIRECTORY)

@@ -9,7 +9,6 @@ import stat
 import subprocess
 from contextlib import suppress
 
-from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.temporary import is_temporary_directory
 from jobrunner.support.system.files import RealFileSystem, write_atomically
 from jobrunner.support.system.portability import has_acl
@@ -79,7 +78,6 @@ def _make_with_wider_umask(path: str, bits: int) -> None:
 def make_output_directories(path: str) -> None:
     """Create a directory and its parents, unless they exist. Raises OSError."""
     path = os.path.abspath(path)
-    refresh(path)
     missing = []
     while not os.path.lexists(path):
         missing.append(path)
