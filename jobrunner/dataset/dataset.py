@@ -1439,7 +1439,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
             descending: With `sort_by`, True puts the greatest first.
             batch_format: With "polars" or "pandas", `records` is the whole group as a frame. With "arrow" it is a
                 `pyarrow.Table`, and with "numpy" a dict of arrays. A group that takes more than about a quarter of the
-                task's memory fails the job.
+                task's memory fails the job. The input needs a schema, so that all groups have the same columns.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
                 before the job starts, and run on columns. A result that does not fit fails the job.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.

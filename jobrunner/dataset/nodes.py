@@ -72,6 +72,10 @@ else:
     type_rules = LazyModule("jobrunner.dataset.type_rules")
 
 _CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
+_NEEDS_SCHEMA = (
+    "needs rows with a schema; pass schema= to read_json() or to the step with your function, or use from_arrow() for "
+    "from_items()"
+)
 _JOIN_ROLES = {
     "inner": (InputRole.JOINED, InputRole.JOINED),
     "left": (InputRole.JOINED, InputRole.MISSED),
@@ -378,9 +382,14 @@ class MapGroupsNode(Node, frozen=True, eq=False):
         return [OPAQUE]
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if self.batch_format is not None and inputs[0].is_open:
+            _refuse_missing_schema(self)
         if self.declared is None:
             return UNKNOWN_SCHEMA
         return type_rules.declared_schema(self.declared, is_of_batches=self.batch_format is not None)
+
+    def describe_missing_schema(self) -> str:
+        return f"map_groups() with batch_format= {_NEEDS_SCHEMA}"
 
 
 class WindowNode(Node, frozen=True, eq=False):
@@ -431,14 +440,17 @@ class WindowNode(Node, frozen=True, eq=False):
             data_type = type_rules.window_type(self.window, self.reducer, schema)
             return RowSchema(schema.types | {self.name: data_type}, is_open=False)
 
-        # The new files of a load may all be empty, and have no schema. Such a run fails only if a row arrives.
-        if any(read.incremental for read in reads_of(self)):
-            return schema
-        raise SpecError(self.describe_missing_schema())
+        _refuse_missing_schema(self)
+        return schema
 
     def describe_missing_schema(self) -> str:
-        fix = "pass schema= to read_json() or to the step with your function, or use from_arrow() for from_items()"
-        return f"{self.window} needs rows with a schema; {fix}"
+        return f"{self.window} {_NEEDS_SCHEMA}"
+
+
+def _refuse_missing_schema(node: MapGroupsNode | WindowNode) -> None:
+    # The new files of a load may all be empty, and have no schema. Such a run fails only if a row arrives.
+    if not any(read.incremental for read in reads_of(node)):
+        raise SpecError(node.describe_missing_schema())
 
 
 class RowIndexNode(Node, frozen=True, eq=False):

@@ -95,7 +95,7 @@ class RecordPlanner:
                 return self.sample(node, inputs[0])
             case nodes.RowIndexNode():
                 return self.with_row_index(node, inputs[0])
-            case nodes.WindowNode():
+            case nodes.WindowNode() | nodes.MapGroupsNode(batch_format=str()) if not self._plan.is_typed(*node.inputs):
                 return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
             case nodes.JoinNode():
                 return self._join(node, *inputs, is_ordered=is_ordered)
@@ -351,8 +351,7 @@ def group_caller(node: nodes.MapGroupsNode, plan: ResolvedPlan, *, is_on_tables:
         node.function,
         order=order,
         batch_format=node.batch_format,
-        has_batches=is_on_tables,
-        input_schema=plan.arrow_schema(node.inputs[0]),
+        record_schema=None if is_on_tables else plan.arrow_schema(node.inputs[0]),
         result_schema=node.declared,
     )
 

@@ -24,11 +24,10 @@ _RESULT_ROWS = 4_096  # The results of small groups are combined up to this size
 
 
 class MapWholeGroups(MapGroups, frozen=True):
-    """Its input groups consist of records, or with `has_batches` of record batches."""
+    """Its input groups consist of record batches, or of records that have the `record_schema`."""
 
     batch_format: BatchFormat = "arrow"
-    has_batches: bool = False
-    input_schema: pa.Schema | None = None
+    record_schema: pa.Schema | None = None
     result_schema: pa.Schema | None = None
     starts_small: bool = False
 
@@ -39,7 +38,7 @@ class MapWholeGroups(MapGroups, frozen=True):
         return results if self.starts_small else full_batches(results, _RESULT_ROWS)
 
     def group_argument(self, key: object, records: Iterable[Any]) -> object:
-        batches = records if self.has_batches else _to_batches(records, self.input_schema)
+        batches = records if self.record_schema is None else _to_batches(records, self.record_schema)
         return to_batch_format(_whole_group(key, batches), self.batch_format, method=self.method)
 
     def items_in(self, result: object) -> Iterator[pa.RecordBatch]:
@@ -71,14 +70,14 @@ def _whole_group(key: object, batches: Iterable[pa.RecordBatch]) -> pa.Table:
     bytes_max = requested_bytes // _COPIES or max(context.buffer_bytes, context.spare_bytes // 2)
 
     # Beyond the limit, the rows are only counted.
-    tables = []
+    kept = []
     rows = size = 0
     for batch in batches:
         context.progress()
         rows += len(batch)
         size += batch.nbytes
         if size <= bytes_max:
-            tables.append(pa.Table.from_batches([batch]))
+            kept.append(batch)
 
     if size > bytes_max:
         raise Fatal(
@@ -86,7 +85,4 @@ def _whole_group(key: object, batches: Iterable[pa.RecordBatch]) -> pa.Table:
             f'{bytes_max:,} bytes as one table; select() fewer columns, pass memory="{(size * _COPIES >> 30) + 1}GiB", '
             "or leave out batch_format= to get the rows one at a time"
         )
-    try:
-        return pa.concat_tables(tables, promote_options="permissive") if tables[1:] else tables[0]
-    except pa.ArrowException as error:
-        raise Fatal(f"map_groups: the rows of the group {key!r:.200} have no common types: {error}") from None
+    return pa.Table.from_batches(kept)

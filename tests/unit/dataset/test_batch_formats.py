@@ -60,7 +60,7 @@ def test_apply_refuses_a_wrong_result(function: Any, problem: str) -> None:
     [
         *((name, ROWS.groupby("key")) for name in TABLE_CLASSES),
         ("polars", ROWS.groupby(lambda row: row["key"])),
-        ("polars", jr.from_items(TABLE.to_pylist()).groupby("key")),
+        ("polars", jr.from_items(TABLE.to_pylist()).map(dict, schema=TABLE.schema).groupby("key")),
     ],
 )
 def test_map_groups_gets_each_group_whole(batch_format: Any, groups: jr.GroupedDataset[Any]) -> None:
@@ -71,6 +71,22 @@ def test_map_groups_gets_each_group_whole(batch_format: Any, groups: jr.GroupedD
 
     result = groups.map_groups(check, sort_by="n", batch_format=batch_format, schema=TABLE.schema)
     assert result.to_arrow(inline=True) == TABLE.take([1, 2, 0])
+
+
+def test_frames_of_groups_need_a_schema(tmp_path: Path) -> None:
+    path = tmp_path / "sales.jsonl"
+    path.write_text('{"user": 1, "coupon": "a"}\n{"user": 2}\n')
+
+    def coupons(**options: Any) -> jr.Dataset[Any]:
+        groups = jr.read_json(path, **options).groupby("user")
+        return groups.map_groups(lambda user, table: table.select(["coupon"]), batch_format="arrow")
+
+    declared = coupons(schema={"user": "int64", "coupon": "string"})
+    assert declared.collect(inline=True) == [{"coupon": "a"}, {"coupon": None}]
+    with pytest.raises(jr.SpecError, match="needs rows with a schema"):
+        coupons().collect(inline=True)
+    with pytest.raises(jr.TaskError, match="needs rows with a schema"):
+        coupons(incremental=True).write_delta(tmp_path / "out", mode="append", per_run=True, inline=True)
 
 
 def test_group_function_may_give_rows_tables_or_nothing() -> None:
