@@ -17,6 +17,7 @@ import msgspec
 
 from jobrunner.commit.directory.attempt import AttemptFiles
 from jobrunner.commit.manifest import Manifest, commit_of
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.run_report import Commit, RunReport, as_repeat
 from jobrunner.protocol.worker import CommitOutcome, Winners
@@ -36,13 +37,12 @@ if TYPE_CHECKING:
 
 
 class OutputRequest(msgspec.Struct, frozen=True):
-    """A job's requested output. `url` is the user's original string, and `inputs` are paths, globs and URLs."""
+    """A job's requested output. `url` is the user's original string."""
 
     url: str
     mode: FileMode
-    inputs: tuple[str, ...] = ()
+    input: Provenance = Provenance()
     format: PlannedFormat = None
-    sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
     is_trial: bool = False  # The job has a `limit`, so it reads only the first records of each source.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
     needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.

@@ -875,13 +875,13 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """Run the job now, and return a dataset with the same records, order and schema that reads the stored result.
 
         Use it to get several results from one computation. The files lie where `collect` puts its own, and are deleted
-        when the program ends, unless you name an `output`.
+        when the program ends, unless you name an `output`. A later write is guarded as if it read the original input.
 
         Args:
             **options: Where and how this job runs. See `RunOptions`. Later jobs take their own options.
 
         Raises:
-            SpecError: An argument, the input or a column name is invalid, or a source is incremental.
+            SpecError: An argument, the input or a column name is invalid, a source is incremental, or `limit` is set.
             TaskError: The job failed.
 
         Examples:

@@ -106,6 +106,7 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     dropped: Sequence[str] = ()
     renamed: Mapping[Any, str] = {}
     added: Sequence[str] = ()
+    stored: KnownFields = {}  # The fields of a materialized dataset, if this step decodes one.
     join: str = ""  # The name of the join, if this step is a join. It adds the fields noted for its right side.
 
     def apply(self, fields: KnownFields) -> KnownFields:
@@ -113,7 +114,8 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
         for name in fields.keys() & self.reads:
             dismiss(missing_field_key(self.method, str(name)))
         names = [name for name in fields if self.keeps_others and name not in self.dropped]
-        return {self.renamed.get(name, name): fields[name] for name in names} | dict.fromkeys(self.added, True)
+        passed = {self.renamed.get(name, name): fields[name] for name in names}
+        return passed | self.stored | dict.fromkeys(self.added, True)
 
 
 def add_known_fields(fields: KnownFields, others: KnownFields) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import (
@@ -24,6 +25,7 @@ from jobrunner.dataset.expressions.tree import (
     conjuncts,
     declared_type,
 )
+from jobrunner.dataset.fields import KnownFields
 from jobrunner.dataset.lineage import (
     NO_COLUMNS,
     OPAQUE,
@@ -61,6 +63,7 @@ from jobrunner.engine.functions.reducers import Reducer
 from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions
+from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.system.imports import LazyModule
@@ -96,6 +99,9 @@ class ReadNode(Node, frozen=True, eq=False):
     is_for_checks: bool = False  # True if only the data quality checks (`checks=`) read this source.
     expected: ExpectedColumns | None = None  # What the output table implies about this source's columns.
     hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.
+    # For a materialized dataset: the input of the job that has stored it, and that job's plan as `whole_plan` gives it.
+    origin: Provenance | None = None
+    origin_plan: Node | None = None
 
     uses = ()
     row_count = ANY_ROWS
@@ -106,6 +112,10 @@ class ReadNode(Node, frozen=True, eq=False):
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         """Return what is known without opening the source. If it has a `Scan`, that knows all columns."""
         return RowSchema(input_format(self.source.format).open_source().record_types(), is_open=True)
+
+    def provenance(self) -> Provenance:
+        source = input_format(self.source.format).open_source()
+        return self.origin or source.provenance(parse_urls("input", self.source.urls) or source.default_urls)
 
 
 # --- choosing and ordering rows --------------------------------------------------------------------------------------
@@ -285,6 +295,7 @@ class DecodeNode(MapNode, frozen=True, eq=False):
     """The records of a materialized dataset without a schema, with the types that were known when it was stored."""
 
     stored_schema: RowSchema = UNKNOWN_SCHEMA
+    fields: KnownFields = {}  # They include those of records that were dropped before the dataset was stored.
 
     # What was known about the fields that only some records have with a type. See `planning/known_types.py`.
     mark_depth: int = 0
@@ -586,6 +597,17 @@ class KeyFilterNode(RowChoiceNode, frozen=True, eq=False):
 def output_of(root: Node) -> Node:
     """Return a plan without its checks."""
     return root.inputs[0] if isinstance(root, CheckedNode) else root
+
+
+def whole_plan(root: Node) -> Node:
+    """Return the plan as it would be without any `materialize`. It is only for analysis, and never runs."""
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if isinstance(node, ReadNode):
+            return node.origin_plan or node
+        return inputs[0] if isinstance(node, DecodeNode) else replace(node, inputs=inputs)
+
+    return rewritten(root, rewrite)
 
 
 def reads_of(root: Node) -> list[ReadNode]:

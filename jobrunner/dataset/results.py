@@ -24,20 +24,24 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input, Job, job_from_graph
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
+from jobrunner.data.formats.lakehouse.formats import planned_snapshot
+from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import StorageOptions
+from jobrunner.data.storage.planning_cache import planning_cache_scope
 from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
-from jobrunner.dataset.materialized import RecordDecoder, decode_batches
-from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, reads_of
+from jobrunner.dataset.materialized import RecordDecoder, decode_batches, stored_fields
+from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, reads_of, whole_plan
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import CallSite, Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
@@ -64,6 +68,7 @@ from jobrunner.protocol.run_options import (
     select_options,
 )
 from jobrunner.protocol.status import describe_totals
+from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
@@ -227,6 +232,11 @@ class Runs:
     def materialize(self, call: CallSite, options: CollectOptions) -> Node:
         """Store the records, and return a plan that reads them."""
         options = collect_options(options)
+        if options.get("limit"):
+            raise SpecError(
+                "materialize() cannot take limit=, because a later write would mistake the trial's records for a full "
+                "result; pass limit= to a write without materialize(), or call limit(n) first"
+            )
         for read in reads_of(self._node):
             if read.source.incremental:
                 raise SpecError(
@@ -235,14 +245,20 @@ class Runs:
                 )
 
         with _running_query(self._node, options), ExitStack() as cleanup:
-            plan = _resolve_query(self._node, options)
-            if plan.is_typed(plan.root):
-                compiled = compile_plan(plan, "rows", _lossless_format(plan), is_ordered=True)
-            else:
-                compiled = compile_plan(plan, "encoded", "lines", is_ordered=True)
+            with planning_cache_scope():
+                plan = _resolve_query(self._node, options)
+                if plan.is_typed(plan.root):
+                    compiled = compile_plan(plan, "rows", _lossless_format(plan), is_ordered=True)
+                else:
+                    compiled = compile_plan(plan, "encoded", "lines", is_ordered=True)
+                origin = _origin_of(self._node, compiled, options)
 
             result = cleanup.enter_context(self._finished_job(compiled, options))
-            stored = _plan_of_stored(compiled, result.output, call)
+            # With `job_id`, an earlier run may have stored the records.
+            if result.report.committed_by != result.id:
+                origin = replace(origin, unknown_versions=tuple(snapshot.location for snapshot in origin.snapshots))
+
+            stored = _plan_of_stored(compiled, result.output, call, origin, whole_plan(self._node))
             _close_at_exit(cleanup.pop_all())
             return stored
 
@@ -278,7 +294,9 @@ class Runs:
 
     @contextmanager
     def _finished_job(self, compiled: CompiledPlan, options: CollectOptions) -> Iterator[JobResult]:
-        job = job_from_graph(compiled.graph, **select_options(TaskOptions, options))
+        job = job_from_graph(
+            compiled.graph, outputs=compiled.graph.named_outputs, **select_options(TaskOptions, options)
+        )
         with _with_output(options) as job_options:
             try:
                 if needs_cluster(self._node, options):
@@ -329,23 +347,47 @@ def _lossless_format(plan: ResolvedPlan) -> Arrow:
     return Arrow() if schema is None or Arrow().stored_schema(schema) == schema else ArrowStream()
 
 
+def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> Provenance:
+    """Return what later writes must know about the input of `Runs.materialize`. Call it before the job runs."""
+    # Unlike the stages, the plan has the table of a `skip_existing` whether or not that exists.
+    identity = {name for read in reads_of(root) for name in read.provenance().identity}
+    identity.update(f"{name}={value}" for name, value in dict(options.get("params") or {}).items())
+
+    # A scan need not report its version, so the current one is recorded too.
+    scanned = compiled.graph.provenance()
+    snapshots = list(scanned.snapshots)
+    for address in scanned.tables:
+        with table_errors("read", address):
+            if current := planned_snapshot(address):
+                snapshots.append(current)
+
+    by_version = {(snapshot.location, snapshot.version): snapshot for snapshot in snapshots}
+    return Provenance(
+        identity=tuple(sorted(identity)),
+        snapshots=tuple(by_version.values()),
+        unknown_versions=scanned.unknown_versions,
+    )
+
+
 @planning_lock()
-def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite) -> Node:
+def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite, origin: Provenance, origin_plan: Node) -> Node:
     """Return a plan that reads the output of `Runs.materialize`."""
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
+    read = partial(ReadNode, call, (), origin=origin, origin_plan=origin_plan)
     schema = compiled.optimized.row_schemas[compiled.optimized.root]
     if not schema.is_open:
         # Without `columns`, a directory such as `day=1` in the path would add one.
-        return ReadNode(call, (), Input((url,), Arrow(columns=tuple(schema.types)), on_error="fail"))
+        return read(Input((url,), Arrow(columns=tuple(schema.types)), on_error="fail"))
 
-    lines = ReadNode(call, (), Input((url,), Text(encoding="utf-8"), on_error="fail"))
+    lines = read(Input((f"{url}/{MAIN_OUTPUT}",), Text(encoding="utf-8"), on_error="fail"))
     decoded = partial(
         DecodeNode,
         call,
         (lines,),
         limits=CallLimits(),
         stored_schema=schema,
+        fields=stored_fields(url),
         mark_depth=compiled.mark_depth,
         mixed_in=mixed_in_columns(compiled.optimized),
     )

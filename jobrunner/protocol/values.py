@@ -52,6 +52,7 @@ def parse_priority(text: str) -> Priority:
 
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
+FIELDS_OUTPUT = "jobrunner-fields"  # The field names of a materialized dataset. Only final stages write it.
 
 # The reserved output in which a merge's tasks list the files that they replace.
 FOOTPRINT = "_footprint"

@@ -5,7 +5,6 @@ import hashlib
 import msgspec
 
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
@@ -14,9 +13,7 @@ from jobrunner.support.spec.job_key import JobKey
 
 def make_key(text: str, request: JobRequest) -> JobKey:
     """Return the key of a request. The input is not read, since it may be gone when the job is repeated."""
-    inputs = sorted(
-        {name for urls, format in request.sources() for name in unwrapped(format).open_source().identity(urls)}
-    )
+    inputs = sorted(set(request.graph.provenance().identity))
     params = sorted((name, str(value)) for name, value in request.params.items())
     return JobKey(
         text=text, inputs=_digest(inputs), params=_digest([params, request.limit]), code=_code_digest(request.graph)

@@ -35,7 +35,7 @@ from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
 from jobrunner.commit.registry import choose_committer, committer_for, committer_named
 from jobrunner.data.formats.database.address import is_database_url
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped, with_planning
+from jobrunner.data.formats.inputs import FileInputFormat, unwrapped, with_planning
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
@@ -260,7 +260,7 @@ def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
         raise SpecError(f"the input {urls[0]} cannot be used, {reason}")
     if isinstance(job_source.format, Items):
         raise SpecError(f"the input {urls[0]} cannot be used, because the job reads its own items")
-    return graph.with_source(msgspec.structs.replace(job_source, urls=urls))
+    return graph.with_source(msgspec.structs.replace(job_source, urls=urls, origin=None))
 
 
 def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
@@ -344,19 +344,11 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     else:
         committer = choose_committer(request.output, settings.output.commit)
 
-    by_source = zip(graph.sources, _file_urls(request), strict=True)
-    files = tuple(url for source, urls in by_source if not source.is_for_checks for url in urls)
-    non_file_inputs = list[tuple[str, InputFormat]]()
-    for urls, format in request.sources():
-        if not isinstance(format, FileInputFormat):
-            non_file_inputs += [(url, format) for url in urls]
-
     output_request = OutputRequest(
         url=request.output,
         mode=request.file_mode,
-        inputs=files,
+        input=graph.provenance(),
         format=graph.output_format,
-        sources=tuple(non_file_inputs),
         is_trial=bool(request.limit),
         needs_lock=bool(settings.output.external_lock),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),

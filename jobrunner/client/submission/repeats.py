@@ -58,7 +58,7 @@ def unless_repeated(
 def _prefetch_for_planning(request: JobRequest, settings: Settings, stack: ExitStack) -> None:
     """Start in parallel the requests that planning would make in sequence. Their results go to `planning_cache`."""
     committer, output_request = choose_output(request, settings)
-    preload([request.output, *output_request.inputs])
+    preload([request.output, *output_request.input.files])
     for call in committer.prefetch_calls(output_request):
         stack.enter_context(BackgroundCall(call))
     for urls, format in request.sources():

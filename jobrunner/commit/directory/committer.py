@@ -75,7 +75,7 @@ class DirectoryCommitter(OutputCommitter):
         from jobrunner.commit.directory.checks import check_output  # Imported on demand, as workers never validate.
 
         check_file_system(cls.locate(request), request.settings)
-        return OutputTarget(check_output(request.url, request.mode, request.inputs), "directory")
+        return OutputTarget(check_output(request.url, request.mode, request.input.files), "directory")
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:

@@ -29,7 +29,7 @@ class RenameCommitter(DirectoryCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        target = check_tree_output(request.url, request.mode, request.inputs)  # None if renames are unreliable.
+        target = check_tree_output(request.url, request.mode, request.input.files)  # None if renames are unreliable.
         return target or ObjectStoreCommitter.validate(request)
 
     @classmethod

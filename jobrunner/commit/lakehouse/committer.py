@@ -7,7 +7,7 @@ import contextlib
 import errno
 import os
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -35,7 +35,6 @@ from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.checks import probe_location
 from jobrunner.commit.reader import VerifyReport
 from jobrunner.commit.recovery import OutputLocation
-from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.data.formats.lakehouse.formats import (
     LakehouseFormat,
     open_table,
@@ -81,7 +80,10 @@ class LakehouseCommitter(OutputCommitter):
 
         # Import the library now, because threads should not do so concurrently.
         open_table(address)
-        return [lambda: planned_snapshot(address), lambda: probe_location(probe_create, request.url, request.inputs)]
+        return [
+            lambda: planned_snapshot(address),
+            lambda: probe_location(probe_create, request.url, request.input.files),
+        ]
 
     @classmethod
     def existing_columns(cls, request: OutputRequest) -> ExistingColumns:
@@ -350,28 +352,24 @@ class LakehouseAttempt(AttemptFiles):
 
 def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> TableSnapshot:
     """Return the version of the output table that the job reads, or `latest`. Later versions count as conflicts."""
-    from jobrunner.data.formats.projection import NarrowedSplits
-
-    scans = [format for _, format in request.sources if isinstance(format, NarrowedSplits)]
-    versions = {
-        snapshot.version: snapshot
-        for scan in scans
-        for snapshot in scan.snapshots
-        if isinstance(snapshot, TableSnapshot) and snapshot.location == latest.location
-    }
+    versions = {each.version: each for each in request.input.snapshots if each.location == latest.location}
+    if latest.location in request.input.unknown_versions:
+        raise SpecError(
+            f"output: {shown_url(request.url)} may have changed since an earlier run of materialize() read it: pass "
+            "job_id= to the write instead of materialize()"
+        )
     if len(versions) > 1:
-        raise SpecError(f"output: {shown_url(request.url)} changed while the job was planned: run the job again")
+        raise SpecError(
+            f"output: {shown_url(request.url)} changed while the job was planned: run the job again, with any "
+            "materialize() before it"
+        )
     return next(iter(versions.values()), latest)
 
 
-def _input_locations(request: OutputRequest) -> Iterator[str]:
-    """Yield the directories of the tables that the job reads. Unlike names, directories identify tables uniquely."""
-    for url, format in request.sources:
-        table = unwrapped(format)
-        if isinstance(table, LakehouseFormat):
-            snapshot = planned_snapshot(table.open_sink().address(url))
-            if snapshot:
-                yield snapshot.location
+def _input_locations(request: OutputRequest) -> set[str]:
+    """Return the directories of the tables that the job reads. Unlike names, directories identify tables uniquely."""
+    snapshots = [*request.input.snapshots, *map(planned_snapshot, request.input.tables)]
+    return {snapshot.location for snapshot in snapshots if snapshot}
 
 
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
@@ -381,13 +379,13 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
     if is_local(location):
         # An Iceberg table with write.metadata.path has no directory until its first data file is written.
         if is_new or not exists(location):
-            check_placement(location, request.inputs)
+            check_placement(location, request.input.files)
         elif not os.access(location, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {location}")
         if is_new and exists(location):
             names = sorted(os.listdir(location))
     else:
-        can_create = probe_location(probe_create, location, request.inputs)
+        can_create = probe_location(probe_create, location, request.input.files)
         if not address.sink.has_catalog and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:

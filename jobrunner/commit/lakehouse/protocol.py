@@ -683,7 +683,10 @@ def check_table(
     if snapshot.location != location or written.table_id not in ("", current.table_id):
         raise SpecError(f"{address} was replaced or moved while the job ran")
     if target.read_version is not None and not snapshot.is_unchanged_since(target.read_version, job):
-        raise SpecError(f"{address} changed after the job read it, and overwriting would lose that: run the job again")
+        raise SpecError(
+            f"{address} changed after the job read it, and overwriting would lose that: run the job again, with any "
+            "materialize() before it"
+        )
     if current.partition != written.partition:
         raise SpecError(f"the partitioning of {address} changed while the job ran: run the job again")
     new_layout = next_layout(target, written, current)

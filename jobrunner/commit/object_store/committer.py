@@ -56,11 +56,11 @@ class ObjectStoreCommitter(OutputCommitter):
 
     @classmethod
     def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
-        return [lambda: probe_location(capabilities_of, request.url, request.inputs)]
+        return [lambda: probe_location(capabilities_of, request.url, request.input.files)]
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        return check_store_output(request.url, request.mode, request.inputs)
+        return check_store_output(request.url, request.mode, request.input.files)
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
@@ -139,4 +139,4 @@ class ManifestCommitter(ObjectStoreCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        return check_store_output(request.url, request.mode, request.inputs, as_manifest=True)
+        return check_store_output(request.url, request.mode, request.input.files, as_manifest=True)

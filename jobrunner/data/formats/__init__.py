@@ -2,6 +2,7 @@
 
 inputs, outputs    the public interfaces, and the code that calls them
 scans              the filters that a source receives
+provenance         what the guards of a write know about an input
 options            the checks of options that formats share, and the internal options that a dataset's planner sets
 schemas            the option `schema`; `column_options`, `projection` and `merge_rule` implement other shared options
 registry           formats by name, and their descriptions in plans and manifests

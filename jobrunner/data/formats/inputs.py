@@ -32,6 +32,7 @@ from jobrunner.data.formats.lazy_imports import (
     value_texts,
 )
 from jobrunner.data.formats.options import PublicStructMeta
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.scans import ScanFilter, TableSize
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
@@ -63,6 +64,7 @@ from jobrunner.support.spec.plan_values import (
 from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.table import TableSnapshot
     from jobrunner.data.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -356,7 +358,7 @@ class ScanSelection(msgspec.Struct, frozen=True, kw_only=True):
     splits: Callable[[ReadContext], Iterable[InputSplit]]
     measure: Callable[[], TableSize | None] = lambda: None
     format: InputFormat | None = None
-    snapshots: Sequence[object] = ()
+    snapshots: Sequence[TableSnapshot] = ()
     files: int = 0
     stored_bytes: int = 0
     skipped_files: int = 0
@@ -421,9 +423,10 @@ class DataSource:
         """Yield the record batches of a split, in a task. Every attempt must get the same rows in the same order."""
         raise NotImplementedError
 
-    def identity(self, urls: Sequence[str]) -> Sequence[str]:
-        """Return names that identify the input, without any I/O. Runs with the same `job_id` must agree on them."""
-        return urls
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        """Describe the input for the guards of a write. Do not read it, since it may be gone when a job is repeated."""
+        files = urls if isinstance(self.format, FileInputFormat) else ()
+        return Provenance(identity=tuple(urls), files=tuple(files))
 
     def is_missing(self, urls: Sequence[str]) -> bool:
         """Return True if the input is a table that has not been created yet. Raises SpecError if that is unknown."""

@@ -7,6 +7,7 @@ files, so `--resume` can reuse the tasks of unchanged files.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
@@ -15,6 +16,7 @@ from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError
 from jobrunner.data.formats.inputs import (
     ByteRange,
+    DataSource,
     FileInputFormat,
     FileSource,
     FormatWrapper,
@@ -29,6 +31,7 @@ from jobrunner.data.formats.inputs import (
     planning_of,
     unwrapped,
 )
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
@@ -36,6 +39,9 @@ from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 from jobrunner.support.spec.scan_hints import ScanHints
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.table import TableSnapshot
 
 
 class NarrowedFiles(FormatWrapper, FileInputFormat):
@@ -130,7 +136,7 @@ class NarrowedSplits(FormatWrapper, InputFormat):
         format: InputFormat,
         encoded_schema: bytes,
         plan_splits: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
-        snapshots: Sequence[object] = (),
+        snapshots: "Sequence[TableSnapshot]" = (),
     ) -> None:
         self.format = format
         self.encoded_schema = encoded_schema
@@ -149,6 +155,17 @@ class NarrowedSplits(FormatWrapper, InputFormat):
         return _ConformingReader(
             reader, self.encoded_schema, InputFile(split.name, UNSIZED, -1), self, planning_of(context).hints
         )
+
+    def open_source(self) -> DataSource:
+        return _NarrowedSplitSource(self)
+
+
+class _NarrowedSplitSource(DataSource):
+    format: NarrowedSplits
+
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        of_input = self.format.format.open_source().provenance(urls)
+        return msgspec.structs.replace(of_input, snapshots=tuple(self.format.snapshots))
 
 
 class _NoRecords(RecordReader):

@@ -267,6 +267,7 @@ class Stages:
                 incremental=branch.read.incremental,
                 on_error=branch.read.source.on_error,
                 is_for_checks=branch.read.is_for_checks,
+                origin=branch.read.origin,
                 broadcasts=broadcasts,
                 label=label,
             )

@@ -19,13 +19,14 @@ from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import nodes
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
-from jobrunner.dataset.materialized import EncodeBatches, EncodeRecords
+from jobrunner.dataset.materialized import EncodeBatches, EncodeRecords, StoreFields
 from jobrunner.dataset.nodes import joins_of, output_of
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import Node, OrderUse, is_limit, ordered_nodes, summary, topological
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.destination import non_inferred_columns
 from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.field_tracking import FieldTracker
 from jobrunner.dataset.planning.known_types import TypeKeeper, with_known_types
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
@@ -36,6 +37,7 @@ from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
+from jobrunner.protocol.values import FIELDS_OUTPUT
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
@@ -78,7 +80,8 @@ def compile_plan(
     With `table_columns`, the output is a table with these columns, which takes further ones from the rows.
     """
     compiler = Compiler(
-        msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_ordered or is_collected
+        msgspec.structs.replace(plan, needs_result=sink != "count", needs_fields=sink == "encoded"),
+        is_ordered=is_ordered or is_collected,
     )
     stages = compiler.stages
 
@@ -121,7 +124,7 @@ def compile_plan(
 
     output = output_of(compiler.plan.root)
     if sink == "encoded":
-        branches = compiler.types.in_one_form(output, branches)
+        branches = list(map(compiler.fields.at_root, compiler.types.in_one_form(output, branches)))
     elif sink != "rows" or format.is_text:
         branches = [compiler.types.unmarked(output, branch) for branch in branches]
     elif format.row_schema() is None and not is_table:
@@ -129,10 +132,14 @@ def compile_plan(
 
     gives_batches = all(branch.gives_batches for branch in branches)
     for branch in branches:
-        stage = stages.close(branch.then(_last_operator(sink, branch, all_give_batches=gives_batches)))
-        stages.builder.write(stage, format=format, schema=schema)
+        ended = branch.then(_last_operator(sink, branch, all_give_batches=gives_batches))
+        if sink == "encoded":
+            ended = ended.then(StoreFields(ended.steps))
+        stages.builder.write(stages.close(ended), format=format, schema=schema)
 
     graph = stages.builder.build()
+    if sink == "encoded":
+        graph = msgspec.structs.replace(graph, named_outputs={FIELDS_OUTPUT: output_format("jsonl")})
     graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
 
@@ -258,6 +265,10 @@ class Compiler:
     @property
     def types(self) -> TypeKeeper:
         return self._record_planner.types
+
+    @property
+    def fields(self) -> FieldTracker:
+        return self._record_planner.fields
 
     def _unordered(self, node: Node) -> Branches:
         if node in self._tables:

@@ -24,7 +24,7 @@ from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
 from jobrunner.dataset.existing_rows import without_missing_tables, without_skipping
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.nodes import output_of, reads_of, with_reads
+from jobrunner.dataset.nodes import output_of, reads_of, whole_plan, with_reads
 from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, extended_columns, resolve_for_destination
@@ -70,8 +70,9 @@ class DeferredPlan:
 
     def to_job(self, format: OutputFormat | str, **options: Any) -> Job:
         """Return the job, without opening a source. `options` are arguments of Job. Raises SpecError."""
+        whole = whole_plan(self._root)  # A repeated `job_id` also compares the code before a `materialize`.
         function = _UncompiledFunction(
-            tuple(user_function for node in topological(self._root) for user_function in node.functions)
+            tuple(user_function for node in topological(whole) for user_function in node.functions)
         )
 
         stages = list[Stage]()
@@ -83,6 +84,7 @@ class DeferredPlan:
                 function,
                 on_error=node.source.on_error,
                 is_for_checks=node not in output_reads,
+                origin=node.origin,
             )
             if node.source.incremental:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
@@ -92,7 +94,7 @@ class DeferredPlan:
         if self._root is not output_of(self._root):
             format = format.open_sink().with_checked_columns(checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
-        graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(self._root), logical_plan=self)
+        graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(whole), logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
     def _with_submitted_sources(self, graph: JobGraph) -> Node:
@@ -101,6 +103,9 @@ class DeferredPlan:
         def change(node: nodes.ReadNode) -> nodes.ReadNode:
             source = sources[node]
             input = dataclasses.replace(node.source, urls=source.urls, format=source.format)
+            # The option `input` may have replaced the files of a materialized dataset.
+            if source.origin is None:
+                node = replace(node, origin=None, origin_plan=None)
             return replace(node, source=input, incremental=source.incremental, is_for_checks=source.is_for_checks)
 
         root = with_reads(self._root, change)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from jobrunner.dataset.expressions.tree import field_path, walk
 from jobrunner.dataset.fields import FieldStep, missing_field_key
 from jobrunner.dataset.lineage import EVERY_COLUMN
+from jobrunner.dataset.nodes import DecodeNode
 from jobrunner.dataset.plan import (
     Node,
     PlanEdge,
@@ -42,7 +43,7 @@ class FieldTracker:
     def __init__(self, plan: ResolvedPlan, call_name: Callable[[Node, str], str]) -> None:
         self._call_name = call_name
         self._plan = plan
-        self._needed = trace_back(plan.root, set[str](), self._needed_in_input)
+        self._needed = trace_back(plan.root, {EVERY_COLUMN} if plan.needs_fields else set(), self._needed_in_input)
         self._has_limit = any(is_limit(node) and names for node, names in self._needed.items())
 
         edges = [edge for node in topological(plan.root) for edge in edges_of(node)]
@@ -110,10 +111,18 @@ class FieldTracker:
         if not self._needed[node] or self._plan.is_typed(node):
             # The tracking ends here.
             step = FieldStep(keeps_others=False)
-        defines_all_fields = step.added and not step.keeps_others
+        adds_fields = bool(step.added or step.stored)
+        defines_all_fields = adds_fields and not step.keeps_others
         if branch.tracks_fields or defines_all_fields:
-            return replace(branch.with_step(step), tracks_fields=step.keeps_others or bool(step.added))
+            return replace(branch.with_step(step), tracks_fields=step.keeps_others or adds_fields)
         return branch
+
+    def at_root(self, branch: Branch) -> Branch:
+        """Extend a final branch so that it also notes the fields of the records that are left."""
+        operator_class = NoteBatchFields if branch.gives_batches else NoteFields
+        is_certain = self._plan.root not in self._after_functions
+        operator = operator_class(step=len(branch.steps), needed_names=None, is_certain=is_certain, may_peek=False)
+        return branch.then(operator).with_step(FieldStep())
 
     def _finding_nested(self, edge: PlanEdge, branch: Branch) -> Branch:
         wanted = tuple((path, key) for path, key in sorted(self._nested[edge.source]) if len(path) > 1)
@@ -149,4 +158,5 @@ def field_step(node: Node) -> FieldStep:
         dropped=sorted(name for name in lineage.removed if name not in renamed),
         renamed=renamed,
         added=[name for name, origin in lineage.named.items() if origin.column not in renamed],
+        stored=node.fields if isinstance(node, DecodeNode) else {},
     )

@@ -61,7 +61,7 @@ class RecordPlanner:
         self._rate_limit_count = 0
 
     @cached_property
-    def _fields(self) -> FieldTracker:
+    def fields(self) -> FieldTracker:
         # Number the calls in their order now, because the tracker asks for their names from last to first.
         for node in topological(self._plan.root):
             keys = (key for use in node.uses for key in use.reads if use.shuffles or key.function is None)
@@ -75,13 +75,11 @@ class RecordPlanner:
         tracked = [[self._prepare_input(edge, branch) for branch in inputs[edge.position]] for edge in edges]
 
         step = field_step(node)
-        return [
-            self._fields.after(node, branch, step) for branch in self._compile(node, tracked, is_ordered=is_ordered)
-        ]
+        return [self.fields.after(node, branch, step) for branch in self._compile(node, tracked, is_ordered=is_ordered)]
 
     def _prepare_input(self, edge: PlanEdge, branch: Branch) -> Branch:
         checked = _with_order_check(branch, edge.use)
-        return self.types.before(edge, self._fields.before(edge, checked))
+        return self.types.before(edge, self.fields.before(edge, checked))
 
     def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         match node:
@@ -114,7 +112,7 @@ class RecordPlanner:
                 known_names = sorted({*node.expected.optional, *format.types})
 
         branch = Branch(source=source, read=node, calls=(node.call,))
-        return self._fields.after(node, branch, FieldStep(keeps_others=False, added=known_names))
+        return self.fields.after(node, branch, FieldStep(keeps_others=False, added=known_names))
 
     def _used_fields(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""

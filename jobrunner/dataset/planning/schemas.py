@@ -44,6 +44,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     row_schemas: dict[Node, RowSchema]
     scans: dict[Node, Scan]  # Only for the sources whose schema is closed.
     needs_result: bool = True  # False for a count, which uses no column of the root.
+    needs_fields: bool = False  # Whether the field names of the root are stored, as for `materialize`.
     keeps_sources: bool = False  # Whether each source needs a stage of its own, as for a trial's `limit`.
     used: Mapping[Node, Set[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.

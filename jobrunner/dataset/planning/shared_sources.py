@@ -63,6 +63,10 @@ def _as_file_branch(branch: Branch) -> _FileBranch | None:
     if branch.source is None or branch.read is None or branch.read.incremental or branch.broadcasts:
         return None
 
+    # A combined source would have only the first one's origin.
+    if branch.read.origin is not None:
+        return None
+
     form = "chunks" if branch.scan is None else "batches"
     if not all(
         step.takes == step.gives == form and step.is_per_row and not step.functions for step in branch.operators

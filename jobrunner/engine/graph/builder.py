@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -81,12 +82,19 @@ class GraphBuilder:
         on_error: BadRecordPolicy | None = None,
         # Only data quality checks read this source.
         is_for_checks: bool = False,
+        origin: Provenance | None = None,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
         """Add a stage that applies `map` to the records of files, with one task for each split."""
         source = Source(
-            urls, input_format(format), map, incremental=incremental, on_error=on_error, is_for_checks=is_for_checks
+            urls,
+            input_format(format),
+            map,
+            incremental=incremental,
+            on_error=on_error,
+            is_for_checks=is_for_checks,
+            origin=origin,
         )
         label = label or label_of(map)
         return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))

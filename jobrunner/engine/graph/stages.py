@@ -9,11 +9,13 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
@@ -22,7 +24,6 @@ from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.increments import TableIncrement
-    from jobrunner.protocol.run_options import Urls
 
 ROLES = ("map", "reduce", "combine", "partition")
 
@@ -51,7 +52,7 @@ def per_run_error(problem: str) -> SpecError:
 class Source(msgspec.Struct, frozen=True):
     """One input of a job. Raises SpecError if the map function cannot take the records of the format."""
 
-    urls: "Urls"  # Not validated yet. Empty if the URLs are passed to each run.
+    urls: Urls  # Not validated yet. Empty if the URLs are passed to each run.
     format: InputFormat
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
@@ -59,10 +60,17 @@ class Source(msgspec.Struct, frozen=True):
     on_error: BadRecordPolicy | None = None  # For records that cannot be parsed. It overrides `input.bad_records`.
     # Only data quality checks read this source. It is never recorded as loaded, and may be the output itself.
     is_for_checks: bool = False
+    origin: Provenance | None = None  # For the files of a materialized dataset, the input of the job that wrote them.
 
     def __post_init__(self) -> None:
         if is_batch(self.map) and self.format.open_source().one_record_per_file:
             raise SpecError("a @batch function cannot read Files(); use a function of one file, or @whole_split")
+
+    def provenance(self) -> Provenance:
+        """Return all that the guards of a write may know about this input. Raises SpecError."""
+        source = self.format.open_source()
+        own = source.provenance(parse_urls("input", self.urls) or source.default_urls)
+        return replace(self.origin or own, files=() if self.is_for_checks else own.files)
 
     def has_same_reader(self, other: "Source") -> bool:
         """Return whether two sources have the same format, map function and options."""
@@ -251,6 +259,9 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     def sources(self) -> tuple[Source, ...]:
         """The sources of all stages. Listings and plans refer to a source by its index here."""
         return tuple(source for stage in self.stages for source in stage.sources)
+
+    def provenance(self) -> Provenance:
+        return Provenance.combined(source.provenance() for source in self.sources)
 
     def source_indexes(self, stage: Stage) -> range:
         first = 0

@@ -29,7 +29,7 @@ from jobrunner.engine.planner.workloads import shuffles_before_expensive_calls, 
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention, check_graph
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
-from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, ResourceRequest, TaskKind
+from jobrunner.protocol.values import DEFAULT_QUEUE, FIELDS_OUTPUT, MAIN_OUTPUT, Priority, ResourceRequest, TaskKind
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.error_text import shorten
 from jobrunner.support.errors import SpecError
@@ -422,7 +422,7 @@ class _StagePlanner:
         """Return the number of tasks that write a stage's named outputs and kept bad records."""
         if stage.output or stage.has_builtin_reducer:
             return 0
-        if self._graph.named_outputs:
+        if self._graph.named_outputs.keys() - {FIELDS_OUTPUT}:
             return 1 if stage.is_reduce else self._consumer_tasks(stage)
         keeps_unreadable = bool(stage.sources) and self._keeps_unreadable_records
         if keeps_unreadable or self._graph.keeps_failed_records(stage):

@@ -59,8 +59,9 @@ class Lake:
         self, mode: str = "append", *, reads: bool = False, number: int = 0, key: str = "", **options: Any
     ) -> "TableWrite":
         self._jobs += 1
-        job, sources = job_id_from_number(number or self._jobs), ((self.name, self.format()),) if reads else ()
-        request = OutputRequest(self.name, "error", (), self.format(mode=mode, **options), sources)
+        job = job_id_from_number(number or self._jobs)
+        provenance = self.format().open_source().provenance([self.name] if reads else [])
+        request = OutputRequest(self.name, "error", provenance, self.format(mode=mode, **options))
         target = committer_named("table").validate(request)
         output = OutputPlan(
             target.url, "error", describe_format(target.format), ".parquet", "table", key=key_named(key)

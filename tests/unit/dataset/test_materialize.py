@@ -103,3 +103,34 @@ def test_path_of_the_stored_result_adds_no_column(tmp_path: Path) -> None:
     table = pa.table({"n": [1, 2], "a.b": [3, 4]})
     stored = jr.from_arrow(table).materialize(inline=True, output=tmp_path / "day=1" / "n=7")
     assert stored.to_arrow(inline=True) == table
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        lambda rows, store: store(rows.filter(c("cents") < 0)),
+        lambda rows, store: store(rows).filter(c("cents").is_null()),
+        lambda rows, store: store(store(rows.filter(c("cents").is_null())).sort("id").rename({"cents": "price"})),
+        lambda rows, store: store(rows.map(dict).filter(c("cents") < 0)),
+        lambda rows, store: store(rows.map(dict).filter(c("cents").is_null())),
+        lambda rows, store: store(rows.map_batches(lambda batch: batch).filter(c("id") < 0)),
+    ],
+)
+def test_fields_of_dropped_records_stay(steps: Any) -> None:
+    rows = jr.from_items([{"id": 1, "cents": 250}, {"id": 2}])
+    orders = jr.from_items([{"id": 1}])
+    with jr.configure(inline=True, slots=1):
+        direct = orders.join(steps(rows, lambda rows: rows), on="id", how="left")
+        stored = orders.join(steps(rows, jr.Dataset.materialize), on="id", how="left")
+        assert stored.collect() == direct.collect()
+
+
+def test_trial_is_refused() -> None:
+    with pytest.raises(jr.SpecError, match="cannot take limit="):
+        ITEMS.materialize(limit=2)
+
+
+def test_named_output_has_the_kept_records(tmp_path: Path) -> None:
+    numbers = jr.from_items(["3", "x", "1"]).map(int, on_error="keep").sort()
+    assert numbers.materialize(inline=True, output=tmp_path / "out").collect(inline=True) == [1, 3]
+    assert [bad["record"] for bad in jr.open_output(tmp_path / "out", name="bad_records")] == ["x"]

@@ -26,6 +26,7 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, normalize_column_names
 from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.scans import ScanFilter, UnreadableSourceError
 from jobrunner.data.storage.urls import shown_url
@@ -131,8 +132,9 @@ class SqlSource(DataSource):
             return (self.format.table,)
         return ()
 
-    def identity(self, urls: Sequence[str]) -> Sequence[str]:
-        return [f"{self.format.url} {relation.sql}" for relation in input_relations(self.format, urls)]
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        relations = tuple((self.format.url, relation.sql) for relation in input_relations(self.format, urls))
+        return Provenance(identity=tuple(map(" ".join, relations)), relations=relations)
 
     def is_missing(self, urls: Sequence[str]) -> bool:
         try:

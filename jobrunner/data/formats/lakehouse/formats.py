@@ -26,6 +26,7 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, hints_of, normalize_column_names, with_hints
 from jobrunner.data.formats.outputs import RowWriter
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import ENTRY_POINT_GROUP, class_named, load_format, require_extras
 from jobrunner.data.formats.tabular.tables import TableFormat
 from jobrunner.data.storage.filesystem import open_input
@@ -144,6 +145,9 @@ class TableSource(DataSource):
         """Return the version to read, which stays the same while a job is planned. Raises SpecError."""
         with table_errors("read", address):
             return load_snapshot(address, self.pinned_version)
+
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        return Provenance(identity=tuple(urls), tables=tuple(self.addresses(urls)))
 
     def is_missing(self, urls: Sequence[str]) -> bool:
         for address in self.addresses(urls):
