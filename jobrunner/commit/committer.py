@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.commit.directory.attempt import AttemptFiles
 from jobrunner.commit.manifest import Manifest, commit_of
 from jobrunner.data.formats.provenance import Provenance
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.protocol.run_report import Commit, RunReport, as_repeat
 from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StorageFailed
@@ -87,6 +87,12 @@ class OutputCommitter(ABC):
     def existing_columns(cls, request: OutputRequest) -> ExistingColumns:
         """Return the columns of the output table, which guide how a dataset reads its files. Raises SpecError."""
         return ExistingColumns()
+
+    @classmethod
+    def is_own_input(cls, request: OutputRequest) -> bool:
+        """Return whether the request's input reads its output, which need not exist yet. Raises SpecError."""
+        directory = f"{cls.locate(request)}/"
+        return any(f"{canonical_url(url)}/".startswith(directory) for url in request.input.files)
 
     @classmethod
     @abstractmethod

@@ -22,7 +22,6 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes, results
-from jobrunner.dataset.existing_rows import SKIP_EXISTING
 from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format, checked
 from jobrunner.dataset.expressions.tree import (
     Column,
@@ -671,6 +670,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         A job that appends or merges into that table then processes only new records and those that have failed. If the
         table does not exist when the job runs, no record is dropped, and a warning says so.
 
+        Such a write accepts only the steps that an incremental load does, and `limit`. It cannot overwrite the table.
+
         Args:
             table: The path or URL of a Delta table, or a dataset that reads a Delta, Iceberg or database table.
             on: The key in both, as for `join`. A key that is or contains None is never found.
@@ -683,7 +684,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             >>> jr.from_items([{"id": 1}, {"id": 2}]).skip_existing("labels", on="id").collect()
             [{'id': 2}]
         """
-        key = parse_key(SKIP_EXISTING, on)
+        key = parse_key("skip_existing", on)
         if isinstance(table, str | PathLike) and table:
             urls = parse_urls("table", table)
             read = call_site("read_delta", repr(shown_url(urls[0])))
@@ -692,7 +693,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
             raise SpecError(f"skip_existing() needs the path of a Delta table, or a Dataset, not {table!r:.200}")
 
         join = self.join(table, on, how="anti")._node
-        return new_dataset(replace(join, call=call_site(SKIP_EXISTING, f"on={key}")))
+        assert isinstance(join, nodes.JoinNode)
+        call = call_site("skip_existing", f"on={key}")
+        return new_dataset(nodes.SkipExistingNode(call, join.inputs, join.spec, join.broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
         """Return a dataset with only the first record for each key. It does not keep the order of an earlier `sort`.

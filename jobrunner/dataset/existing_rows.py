@@ -6,23 +6,21 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from jobrunner.data.formats.registry import input_format, require_extras
-from jobrunner.dataset.nodes import ReadNode, reads_of
+from jobrunner.dataset.nodes import ReadNode, SkipExistingNode, reads_of
 from jobrunner.dataset.plan import Node, rewritten, topological
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.structs import Settings
 
 logger = logging.getLogger(__name__)
 
-SKIP_EXISTING = "skip_existing"  # The method in the call site of such a join.
-
 
 def without_missing_tables(root: Node, settings: Settings | Mapping[str, object] | None, *, warns: bool = True) -> Node:
     """Return the plan without each `skip_existing` whose table does not exist. Raises SpecError if that is unknown."""
-    if not any(node.call.method == SKIP_EXISTING for node in topological(root)):
+    if not any(isinstance(node, SkipExistingNode) for node in topological(root)):
         return root
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
-        reads = reads_of(inputs[1]) if node.call.method == SKIP_EXISTING else []
+        reads = reads_of(inputs[1]) if isinstance(node, SkipExistingNode) else []
         if not reads or not all(map(_is_missing_table, reads)):
             return replace(node, inputs=inputs)
         if warns:
@@ -36,7 +34,7 @@ def without_skipping(root: Node) -> Node:
     """Return the plan without any `skip_existing`, which is the same whether or not the tables exist."""
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
-        return inputs[0] if node.call.method == SKIP_EXISTING else replace(node, inputs=inputs)
+        return inputs[0] if isinstance(node, SkipExistingNode) else replace(node, inputs=inputs)
 
     return rewritten(root, rewrite)
 

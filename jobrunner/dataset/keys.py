@@ -9,6 +9,7 @@ from operator import is_, itemgetter
 from pathlib import PurePath
 from types import NoneType
 from typing import Any
+from uuid import UUID
 
 from jobrunner.data.columns.fields import MapDict, as_row
 from jobrunner.support.encoding.missing_values import is_missing
@@ -27,6 +28,12 @@ def canonical(key: object) -> object:
     if is_missing(key):
         return None
     return with_fixed_offsets(key)
+
+
+def with_text_uuids(key: object) -> object:
+    if isinstance(key, tuple):
+        return _map_tuple(with_text_uuids, key)
+    return str(key) if isinstance(key, UUID) else key
 
 
 class _PinnedOffset(tzinfo):

@@ -40,6 +40,7 @@ from jobrunner.dataset.plan import (
     ANY_ROWS,
     SAME_ROWS,
     SOME_ROWS,
+    SPLIT_ROWS,
     Directions,
     InputRole,
     InputUse,
@@ -245,7 +246,7 @@ class ExplodeNode(Node, frozen=True, eq=False):
     name: str
     keeps_empty: bool
 
-    row_count = ANY_ROWS
+    row_count = SPLIT_ROWS
 
     @cached_property
     def uses(self) -> Sequence[InputUse]:
@@ -279,7 +280,13 @@ class MapNode(Node, frozen=True, eq=False):
         return bool(self.resources.milli_gpus) or is_expensive(self.function, self.limits, self.policy)
 
     @property
+    def drops_failed_records(self) -> bool:
+        return self.policy is not None and self.policy.on_error != "fail"
+
+    @property
     def row_count(self) -> RowCount:
+        if self.method == "flat_map":
+            return SPLIT_ROWS
         return replace(SOME_ROWS, selectivity=_CONDITION_SELECTIVITY) if self.method == "filter" else ANY_ROWS
 
     def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
@@ -558,6 +565,18 @@ class JoinNode(Node, frozen=True, eq=False):
         return type_rules.joined_schema(self.spec, *inputs, from_right=self.lineage(inputs)[1])
 
 
+class SkipExistingNode(JoinNode, frozen=True, eq=False):
+    """An anti join with a table that need not exist yet. If the job writes that table, the result is new rows."""
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        return self.with_comparable_uuids(inputs).schema(inputs)
+
+    def with_comparable_uuids(self, inputs: Sequence[RowSchema]) -> JoinNode:
+        """Return a join that finds a key even if writing it has turned a UUID into text, or text into a UUID."""
+        spec = self.spec if inputs[1].is_open else type_rules.with_comparable_uuids(self.spec, *inputs)
+        return JoinNode(self.call, self.inputs, spec, self.broadcast)
+
+
 class KeySetNode(Node, frozen=True, eq=False):
     """A summary of the keys of one side of a join, converted to `types`. Only a `KeyFilterNode` can read it."""
 
@@ -612,6 +631,10 @@ def whole_plan(root: Node) -> Node:
 
 def reads_of(root: Node) -> list[ReadNode]:
     return [node for node in topological(root) if isinstance(node, ReadNode)]
+
+
+def provenance_of(root: Node) -> Provenance:
+    return Provenance.combined(read.provenance() for read in reads_of(root))
 
 
 def joins_of(root: Node) -> list[JoinNode]:

@@ -94,6 +94,7 @@ class Key(msgspec.Struct, frozen=True):
     function: Any = None
     is_tuple: bool = False
     mark_depth: int = 0  # How deep the marks lie that `function` must not see. See `records/known_types.py`.
+    has_text_uuids: bool = False  # A UUID counts as its text, which is how an output stores it.
 
     def __str__(self) -> str:
         if self.function is not None:
@@ -396,6 +397,7 @@ class RowCount(msgspec.Struct, frozen=True, kw_only=True):
 
     may_drop: bool
     may_multiply: bool
+    splits_rows: bool = False  # Its purpose is to turn one row into several, which then share that row's key.
     rows_max: int | None = None
     selectivity: float = 1.0  # A guess at the fraction of the rows that is left. No result depends on it.
 
@@ -403,6 +405,7 @@ class RowCount(msgspec.Struct, frozen=True, kw_only=True):
 SAME_ROWS = RowCount(may_drop=False, may_multiply=False)
 SOME_ROWS = RowCount(may_drop=True, may_multiply=False)
 ANY_ROWS = RowCount(may_drop=True, may_multiply=True)
+SPLIT_ROWS = RowCount(may_drop=True, may_multiply=True, splits_rows=True)
 
 
 class Node(msgspec.Struct, frozen=True, eq=False, dict=True):
@@ -438,6 +441,11 @@ class Node(msgspec.Struct, frozen=True, eq=False, dict=True):
     def has_expensive_calls(self) -> bool:
         """Whether the node's calls are slow enough to be worth spreading over many tasks."""
         return any(map(is_expensive, self.functions))
+
+    @property
+    def drops_failed_records(self) -> bool:
+        """Whether the job goes on without a record for which the node's function fails."""
+        return False
 
     @cached_property
     def expressions(self) -> tuple[Expression, ...]:

@@ -41,7 +41,7 @@ from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
 from jobrunner.dataset.materialized import RecordDecoder, decode_batches, stored_fields
-from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, reads_of, whole_plan
+from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, provenance_of, reads_of, whole_plan
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import CallSite, Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
@@ -350,7 +350,7 @@ def _lossless_format(plan: ResolvedPlan) -> Arrow:
 def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> Provenance:
     """Return what later writes must know about the input of `Runs.materialize`. Call it before the job runs."""
     # Unlike the stages, the plan has the table of a `skip_existing` whether or not that exists.
-    identity = {name for read in reads_of(root) for name in read.provenance().identity}
+    identity = set(provenance_of(root).identity)
     identity.update(f"{name}={value}" for name, value in dict(options.get("params") or {}).items())
 
     # A scan need not report its version, so the current one is recorded too.

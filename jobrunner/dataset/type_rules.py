@@ -245,6 +245,25 @@ def key_types(spec: JoinSpec, left: RowSchema, right: RowSchema) -> list[pa.Data
     return common_types
 
 
+def with_comparable_uuids(spec: JoinSpec, left: RowSchema, right: RowSchema) -> JoinSpec:
+    """Return a join in which a UUID equals its text. Both sides have the same key, and the right one has a schema."""
+    # The results of a key function have no type, so text in them cannot be normalized as below.
+    if spec.left.function is not None and pa.uuid() in right.types.values():
+        return spec
+
+    fields = list(spec.left.fields)
+    for position, value in enumerate(spec.left.values):
+        # A value of an unknown type may be text.
+        types = [type_of(value, left), type_of(value, right)]
+        has_text = any(each is None or _family_name(each) == "text" for each in types)
+        if has_text and pa.uuid() in types:
+            # A column of UUIDs accepts several spellings.
+            fields[position] = value.cast("string").str.to_lowercase().str.replace_all("urn:|uuid:|[-{}]", "")
+
+    left_key, right_key = (replace(key, fields=tuple(fields), has_text_uuids=True) for key in (spec.left, spec.right))
+    return replace(spec, left=left_key, right=right_key)
+
+
 def _is_long_integer(data_type: pa.DataType) -> bool:
     return bool(pa.types.is_integer(data_type) and data_type.bit_width > _EXACT_FLOAT_BITS)
 

@@ -258,7 +258,8 @@ class SubmitJob(Message, frozen=True):
     is_split_by_size: bool = False  # The number of map tasks was derived from the input size. For advice only.
     traffic: StoreTraffic | None = None  # The store requests made during planning. For display only.
     min_rows: Natural = 0  # The job fails if it would write fewer rows than this.
-    may_fail_all_calls: bool = False  # No share of failed calls fails the job.
+    may_fail_all_calls: bool = False  # No share of failed calls fails the job, unless it `is_incremental`.
+    is_incremental: bool = False  # The commit records the input as loaded, so failed records never return.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

@@ -216,7 +216,7 @@ _UNCHECKED = Option(OptionType(lambda name, value: value))  # Left to `Job` or `
 
 
 class LoadOptions(TypedDict, total=False):
-    """What a write from an incremental source accepts."""
+    """What a write of new rows accepts."""
 
     per_run: Annotated[
         bool, Option(_FLAG, "Allow steps, such as a grouping, that see only the new rows of each run.", False)
@@ -411,7 +411,7 @@ class RunOptions(SubmitOptions, LaunchOptions):
         - `input`: For a `Job`, a file, directory, glob or URL, or a list of them.
         - `items`: For a `Job`, picklable records instead of `input`.
         - `incremental`, `on_changed`: For a `Job`, as in `Input`.
-        - `per_run`: With an incremental source, allow steps such as a grouping, which then see only each run's rows.
+        - `per_run`: After an incremental source or `skip_existing`, allow steps that see only each run's rows.
         - `output`: For a `Job`, the directory or table to write. For `collect`, `count` and the like, a new directory
           that keeps the result. Workers on other hosts need it, unless the setting `output.temporary_url` is set.
         - `mode`: What to do if the output exists. "error" refuses it, and "overwrite" replaces it. For files, only

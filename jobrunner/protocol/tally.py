@@ -22,7 +22,7 @@ from operator import itemgetter
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.protocol.client import OutputTotals, add_output_files
+from jobrunner.protocol.client import OutputTotals, SubmitJob, add_output_files
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
@@ -39,6 +39,9 @@ from jobrunner.support.spec.file_counts import (
     too_many_failures,
 )
 from jobrunner.support.spec.notes import INSTALL_PHASE, AttemptNotes, CallCounts, FunctionTime, StoreTraffic, add_counts
+
+# If a function gets this many records of an incremental load and fails for all, the records are hardly at fault.
+_LOAD_OUTAGE_RECORDS_MIN = 100
 
 LEDGER_BYTES_MAX = 64 << 20
 _ENTRY_SPAN = struct.Struct("<II")  # The start and end of a ledger entry.
@@ -318,7 +321,7 @@ class JobTally(msgspec.Struct, array_like=True):
         return None
 
     def failed_calls_error(
-        self, parents: Mapping[str, Iterable[str]], complete: Container[str], max_error_rate: float | None
+        self, parents: Mapping[str, Iterable[str]], complete: Container[str], submit: SubmitJob
     ) -> str:
         """Return an error message if a function has received all its records and too many calls failed, or else "".
 
@@ -326,13 +329,21 @@ class JobTally(msgspec.Struct, array_like=True):
         """
         for stage, _ in _complete_with_parallel(list(self.failing), parents, complete):
             for function in sorted(self.failing[stage]):
-                if message := too_many_failures(function, self.calls[function], max_error_rate):
+                counts = self.calls[function]
+                may_be_outage = submit.is_incremental and counts.failed >= _LOAD_OUTAGE_RECORDS_MIN
+                if submit.may_fail_all_calls and not may_be_outage:
+                    continue
+                if message := too_many_failures(function, counts, submit.max_error_rate):
                     return message
-        if max_error_rate is None or not all(stage in complete for stage in parents):
+        if (
+            submit.may_fail_all_calls
+            or submit.max_error_rate is None
+            or not all(stage in complete for stage in parents)
+        ):
             return ""
         unreadable = self.counters.get(UNREADABLE, 0)
         parsing = CallCounts(records=unreadable + self.counters.get("input.records", 0), failed=unreadable)
-        return too_many_failures("parsing the input", parsing, max_error_rate)
+        return too_many_failures("parsing the input", parsing, submit.max_error_rate)
 
 
 def _count_files(totals: dict[str, int], by_file: Mapping[str, int], *, sign: int) -> None:

@@ -126,9 +126,9 @@ class LocalTasks(ABC):
         if message := self.tally.bad_records_error(plan.input.count_max):
             raise Fatal(message)
         assert self.attempt is not None
-        if self.done[self.attempt.stage] < self.tasks[self.attempt.stage] or self._job.may_fail_all_calls:
+        if self.done[self.attempt.stage] < self.tasks[self.attempt.stage]:
             return
-        if message := self.tally.failed_calls_error(_parents(plan), self.done, plan.input.max_error_rate):
+        if message := self.tally.failed_calls_error(_parents(plan), self.done, self._job):
             self.attempt = None  # No single task is at fault.
             raise Fatal(message)
 

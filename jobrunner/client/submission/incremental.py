@@ -9,7 +9,7 @@ table's list of loaded files. It is stored in files called *segments*, and is ch
 
 import logging
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import combinations
@@ -123,13 +123,9 @@ def _check_request(request: JobRequest) -> None:
         for url in filter(is_local, urls):
             refuse_ray_working_directory("incremental source", canonical_url(_WILDCARD.split(url)[0] or "."))
 
-    if request.graph.logical_plan is None and not _may_depend_on_run(request, format):
-        _check_job_steps(request.graph)
-
-
-def _may_depend_on_run(request: JobRequest, format: LakehouseFormat) -> bool:
     # An overwrite reads all files.
-    return request.options["per_run"] or format.mode == "overwrite"
+    if request.graph.logical_plan is None and not request.options["per_run"] and format.mode != "overwrite":
+        _check_job_steps(request.graph)
 
 
 def _check_job_steps(graph: JobGraph) -> None:
@@ -140,9 +136,12 @@ def _check_job_steps(graph: JobGraph) -> None:
         raise per_run_error("the job's other inputs would be appended again in every run")
 
 
-def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
+def with_new_files(
+    request: JobRequest, settings: Settings, checked_as_load: Callable[[JobGraph], JobGraph]
+) -> JobRequest:
     """Return the request with the files of its incremental sources.
 
+    `checked_as_load` applies a dataset's rules, which need the ids of the source tables.
     Raises IdleRun (nothing to do) if none is new, and SpecError if a loaded file has changed or the record is damaged.
     """
     _check_request(request)
@@ -182,10 +181,10 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
             return replace(source, incremental=replace(options, tables=tables))
         return replace(source, incremental=replace(options, files=differences[_ListingArguments.of(source)].new))
 
-    graph = graph.with_sources(with_files)
+    graph = checked_as_load(graph.with_sources(with_files))
     if graph.logical_plan is not None:
         with_types = replace(graph, inferred_types=loaded.types)
-        graph = graph.logical_plan.with_wanted_files(with_types, settings, per_run=_may_depend_on_run(request, format))
+        graph = graph.logical_plan.with_wanted_files(with_types, settings)
 
     loaded_sources = [source for source in graph.sources if source.incremental and not source.is_for_checks]
     # Files that are read only for data checks are not recorded as loaded.

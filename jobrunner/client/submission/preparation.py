@@ -36,6 +36,7 @@ from jobrunner.commit.manifest import decode_manifest, describe_dropped, partiti
 from jobrunner.commit.registry import choose_committer, committer_for, committer_named
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.inputs import FileInputFormat, unwrapped, with_planning
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
@@ -457,7 +458,9 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
     if request.graph.is_incremental:
         from jobrunner.client.submission.incremental import with_new_files
 
-        request = with_new_files(request, settings)
+        request = with_new_files(request, settings, partial(_checked_as_load, request, settings))
+    else:
+        request = msgspec.structs.replace(request, graph=_checked_as_load(request, settings, request.graph))
     graph = request.graph.compiled(
         output=request.output,
         settings=settings,
@@ -468,6 +471,17 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
         new_files = msgspec.structs.replace(request.new_files, types=graph.inferred_types)
         request = msgspec.structs.replace(request, new_files=new_files)
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
+
+
+def _checked_as_load(request: JobRequest, settings: Settings, graph: JobGraph) -> JobGraph:
+    if graph.logical_plan is None:
+        return graph
+
+    def is_output(input: Provenance) -> bool:
+        committer, output_request = choose_output(request, settings)
+        return committer.is_own_input(msgspec.structs.replace(output_request, input=input))
+
+    return graph.logical_plan.checked_as_load(graph, is_output, mode=request.mode, per_run=request.options["per_run"])
 
 
 def _divide_input(

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -26,7 +27,7 @@ from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.recovery import OutputLocation
-from jobrunner.data.formats.database.address import DatabaseError, database_errors, parse_address
+from jobrunner.data.formats.database.address import DatabaseError, TableName, database_errors, parse_address
 from jobrunner.data.formats.database.format import Database, named_table, output_url
 from jobrunner.data.formats.database.output import DatabaseOutput
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget
@@ -71,6 +72,21 @@ class DatabaseCommitter(OutputCommitter):
         with session_for(address, table, f"write to {table}") as session:
             columns = session.columns() or ()
         return ExistingColumns(source_types(address.kind, columns), can_grow=not columns)
+
+    @classmethod
+    def is_own_input(cls, request: OutputRequest) -> bool:
+        """Look for the table's name in the input's SQL. In doubt, the answer is True, which applies stricter rules."""
+        format = _format_of(request)
+        address = parse_address(format.url)
+        table = resolve_table(address, named_table(format, request.url))
+        pattern = re.compile(rf'(?:("[^"]+"|\w+)\.)?"?(?<!\w){re.escape(table.name)}(?!\w)', re.IGNORECASE)
+
+        relations = [sql for url, sql in request.input.relations if url is None or address.may_be(parse_address(url))]
+        schemas = {schema.strip('"').lower() for sql in relations for schema in pattern.findall(sql)}
+        if address.kind == "sqlite":
+            return bool(schemas)
+        mentioned = (resolve_table(address, TableName(schema, table.name)) for schema in schemas)
+        return any(other.schema.lower() == table.schema.lower() for other in mentioned)
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:

@@ -96,6 +96,13 @@ class LakehouseCommitter(OutputCommitter):
         return ExistingColumns(types, can_grow=format.schema is None and (not types or format.schema_mode == "merge"))
 
     @classmethod
+    def is_own_input(cls, request: OutputRequest) -> bool:
+        address = request.format.open_sink().address(request.url)
+        with table_errors("write to", address):
+            is_read = address in request.input.tables or cls.locate(request) in _input_locations(request)
+        return is_read or super().is_own_input(request)
+
+    @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.data.formats.lakehouse.writer import plan_layout, written_layout
 

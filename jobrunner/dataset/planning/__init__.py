@@ -5,7 +5,7 @@
                                                       └─ on_records   all others
 
     deferred     postponing compilation until submission, when the output and the new files are known
-    loads        the steps that an incremental load accepts; `new_files` chooses its files
+    loads        the steps that a load accepts, also after `skip_existing`; `new_files` chooses its files
     destination  reading the sources with the column types of the output table
     schemas      the schema of each plan node, with errors for wrong names and types
     hints        the filters that reach each source

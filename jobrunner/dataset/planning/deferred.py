@@ -7,7 +7,7 @@ incremental source are new, and those files determine the columns, the join stra
 import dataclasses
 import hashlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -15,8 +15,11 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
+from jobrunner.data.formats.lakehouse.formats import planned_snapshot
+from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.storage.partition_columns import file_columns
@@ -24,11 +27,16 @@ from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
 from jobrunner.dataset.existing_rows import without_missing_tables, without_skipping
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.nodes import output_of, reads_of, whole_plan, with_reads
+from jobrunner.dataset.nodes import joins_of, output_of, provenance_of, reads_of, whole_plan, with_reads
 from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, extended_columns, resolve_for_destination
-from jobrunner.dataset.planning.loads import refuse_dependence_on_runs
+from jobrunner.dataset.planning.loads import (
+    failed_rows_return,
+    refuse_dependence_on_runs,
+    refuse_lost_rows,
+    skips_of_output,
+)
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import local_context
@@ -111,14 +119,28 @@ class DeferredPlan:
         root = with_reads(self._root, change)
         return _with_recorded_types(root, graph.inferred_types) if graph.inferred_types else root
 
-    def with_wanted_files(self, graph: JobGraph, settings: Settings, *, per_run: bool) -> JobGraph:
-        """Drop new files in partition directories that filters exclude. Raises SpecError if rows could be missed."""
-        root = self._with_submitted_sources(graph)
-        # The rest of a partly read file would never be loaded.
-        refuse_limits(output_of(root))
+    def checked_as_load(
+        self, graph: JobGraph, is_output: Callable[[Provenance], bool], *, mode: str, per_run: bool
+    ) -> JobGraph:
+        root = whole_plan(self._with_submitted_sources(graph))
+        output = output_of(root)
+        # With the mode "error", there is no second run.
+        skips = [] if mode == "error" else skips_of_output(output, is_output)
+        if not skips and not graph.is_incremental:
+            return graph
+
+        sink = graph.output_format.open_sink()
+        refuse_limits(output)
         refuse_joins(root)
-        if not per_run:
-            refuse_dependence_on_runs(output_of(root), graph.output_format.open_sink().merge_rule())
+        for skip in skips:
+            refuse_lost_rows(output, skip, sink, mode)
+        # An overwrite reads all files.
+        if not per_run and mode != "overwrite":
+            refuse_dependence_on_runs(output, sink.merge_rule(), skips)
+        return replace(graph, skips_own_rows=bool(skips), failed_rows_return=failed_rows_return(root))
+
+    def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
+        root = self._with_submitted_sources(graph)
 
         # Only the directories of new files can rule them out, so without any, no other source need be opened.
         new_files = (file for source in graph.sources if source.incremental for file in source.incremental.files)
@@ -141,8 +163,10 @@ class DeferredPlan:
         self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None, keeps_sources: bool
     ) -> JobGraph:
         root = without_missing_tables(self._with_submitted_sources(graph), settings)
+        if graph.is_incremental or graph.skips_own_rows:
+            root = _with_seeds_of_run(root, skips_own_rows=graph.skips_own_rows)
         if settings and graph.is_incremental:
-            root = _with_copies_for_checks(_with_seeds_of_run(root), settings)
+            root = _with_copies_for_checks(root, settings)
             root = with_reads(root, lambda node: _without_header_only_files(node, settings))
 
         format = graph.output_format
@@ -210,9 +234,13 @@ def _infers_types(node: nodes.ReadNode) -> bool:
     return getattr(format, "infer_types", None) is not False and getattr(format, "schema", None) is None
 
 
-def _with_seeds_of_run(root: Node) -> Node:
+def _with_seeds_of_run(root: Node, *, skips_own_rows: bool) -> Node:
     """Give each sample of new rows another seed in every run, because their positions start at 0 each time."""
     loads: dict[Node, int] = {read: read.incremental.earlier_loads for read in reads_of(root) if read.incremental}
+    if skips_own_rows and not loads:
+        loads = {
+            join: _versions_of(join.inputs[1]) for join in joins_of(root) if isinstance(join, nodes.SkipExistingNode)
+        }
     reached = downstream(root, loads.get)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
@@ -221,6 +249,16 @@ def _with_seeds_of_run(root: Node) -> Node:
         return replace(node, inputs=inputs)
 
     return rewritten(root, rewrite)
+
+
+def _versions_of(root: Node) -> int:
+    """Return a number that changes with each commit to the tables that a plan reads."""
+    total = 0
+    for address in provenance_of(root).tables:
+        with table_errors("read", address):
+            if snapshot := planned_snapshot(address):
+                total += snapshot.version + 1
+    return total
 
 
 def _with_matching_files(source: Source, node: nodes.ReadNode, condition: Expression, settings: Settings) -> Source:

@@ -1,10 +1,12 @@
 """The rule that a load gives the same table however its input is divided among runs, or is refused.
 
+New rows come from an incremental source, or from a `skip_existing` that reads the job's own output.
 Each node that new rows reach gets a `_NewRows`, which says what its results over all runs have in common with those of
 a single run. A step is accepted only if `_after` has a rule for the role that new rows play in it.
 """
 
 from collections.abc import Callable, Iterable, Sequence, Set
+from itertools import zip_longest
 
 import msgspec
 from msgspec.structs import replace
@@ -12,10 +14,21 @@ from msgspec.structs import replace
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import hints_of
+from jobrunner.data.formats.outputs import DataSink
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Derivation
-from jobrunner.dataset.nodes import reads_of
-from jobrunner.dataset.plan import InputRole, Node, PlanEdge, edges_of, selected_columns, topological, trace_back
+from jobrunner.dataset.nodes import SkipExistingNode, provenance_of, reads_of
+from jobrunner.dataset.plan import (
+    InputRole,
+    Node,
+    PlanEdge,
+    downstream,
+    edges_of,
+    selected_columns,
+    topological,
+    trace_back,
+)
 from jobrunner.engine.graph.stages import per_run_error
 from jobrunner.support.errors import SpecError
 
@@ -36,27 +49,40 @@ class _MergeCondition(msgspec.Struct, frozen=True):
 
 
 class _NewRows(msgspec.Struct, frozen=True):
-    file_columns: _Copies  # They hold each row's new file, so rows that are equal in one arrive in the same run.
+    # Rows that are equal in all these values arrive in the same run: their new file, or the key of `skip_existing`.
+    run_key: tuple[_Copies, ...]
+    is_incremental: bool = False  # The rows count as loaded, even if they do not reach the table.
+    skip: Node | None = None  # The `skip_existing` that has left them.
     repeated_by: Node | None = None  # A step that may give a row again in a later run.
     full_rows_from: Node | None = None  # Such a step, whose rows are those of a source that is read in full.
     conditions: tuple[_MergeCondition, ...] = ()
 
 
-def refuse_dependence_on_runs(output: Node, rule: MergeRule | None) -> None:
+def refuse_dependence_on_runs(output: Node, rule: MergeRule | None, skips: Sequence[Node]) -> None:
     """Raise SpecError unless several runs give the same table as one. Without a `rule`, they append their rows."""
     reached: dict[Node, _NewRows] = {}
     for read in reads_of(output):
         if read.incremental:
             format = read.source.format
             path_column = hints_of(format).path_column if isinstance(format, ColumnOptions) else None
-            reached[read] = _NewRows(frozenset([path_column] if path_column else []))
+            reached[read] = _NewRows((frozenset([path_column] if path_column else []),), is_incremental=True)
 
     for node in topological(output):
         if edges := [edge for edge in edges_of(node) if edge.source in reached]:
             reached[node] = _combined(edges, [_after(edge, reached[edge.source]) for edge in edges])
+        if node in skips:
+            reached[node] = _after_skip(node, reached.get(node, _NewRows(())))
 
     if output in reached:
         _check_write(reached[output], rule)
+
+
+def _after_skip(skip: Node, rows: _NewRows) -> _NewRows:
+    key = skip.uses[0].key
+    # No column holds the value of a function or an expression.
+    if key.columns is None or key.expressions:
+        return replace(rows, run_key=(frozenset(),), skip=skip)
+    return replace(rows, run_key=(*rows.run_key, *(frozenset([name]) for name in sorted(key.columns))), skip=skip)
 
 
 def _after(edge: PlanEdge, rows: _NewRows) -> _NewRows:
@@ -67,26 +93,29 @@ def _after(edge: PlanEdge, rows: _NewRows) -> _NewRows:
         return frozenset(edge.lineage.copies_of(names, COPYING | {Derivation.MATCHED}))
 
     conditions = tuple(replace(each, columns=tuple(map(copies, each.columns))) for each in rows.conditions)
-    passed = replace(rows, file_columns=copies(rows.file_columns), conditions=conditions)
-    files_in_key = frozenset(filter(key.includes, rows.file_columns))
+    passed = replace(rows, run_key=tuple(map(copies, rows.run_key)), conditions=conditions)
+    in_key = tuple(frozenset(filter(key.includes, names)) for names in rows.run_key)
 
     match edge.use.role:
         case InputRole.EACH_ROW | InputRole.RANDOMIZED | InputRole.JOINED:
             return passed
+        case InputRole.LIMITED if not rows.is_incremental:
+            # The other rows return in the next run.
+            return passed
         case InputRole.FOUND:
             return replace(passed, repeated_by=node, full_rows_from=node)
-        case InputRole.GROUPED if files_in_key and rows.repeated_by is None:
+        case InputRole.GROUPED if all(in_key) and rows.repeated_by is None:
             # The function of `map_groups` has no lineage. It gets the key, and must return it under its name.
-            columns = files_in_key if edge.lineage.is_opaque else copies(files_in_key)
-            return replace(passed, conditions=(*conditions, _MergeCondition(node, (columns,), is_whole_key=False)))
-        case InputRole.DEDUPLICATED if files_in_key:
+            columns = in_key if edge.lineage.is_opaque else tuple(map(copies, in_key))
+            return replace(passed, conditions=(*conditions, _MergeCondition(node, columns, is_whole_key=False)))
+        case InputRole.DEDUPLICATED if all(in_key):
             return passed
         case InputRole.DEDUPLICATED if all(map(key.includes, selected_columns(node) or [EVERY_COLUMN])):
             return replace(passed, repeated_by=node)
         case InputRole.DEDUPLICATED if key.columns and not key.expressions:
             condition = _MergeCondition(node, tuple(copies([name]) for name in key.columns), is_whole_key=True)
             return replace(passed, repeated_by=node, conditions=(*conditions, condition))
-    raise _refusal(node, "would see only the rows of one run")
+    raise _refusal(rows, node, "would see only the rows of one run")
 
 
 def _combined(edges: Sequence[PlanEdge], parts: Sequence[_NewRows]) -> _NewRows:
@@ -94,12 +123,15 @@ def _combined(edges: Sequence[PlanEdge], parts: Sequence[_NewRows]) -> _NewRows:
     node = edges[0].node
     if edges[0].use.is_join_side:
         if len(edges) > 1:
-            raise _refusal(node, "would never match rows of different runs")
+            raise _refusal(parts[0], node, "would never match rows of different runs")
     elif len(edges) < len(node.inputs):
-        parts = [*parts, _NewRows(frozenset(), repeated_by=node, full_rows_from=node)]
+        parts = [*parts, _NewRows((), repeated_by=node, full_rows_from=node)]
 
+    by_position = zip_longest(*(part.run_key for part in parts), fillvalue=frozenset[str]())
     return _NewRows(
-        file_columns=frozenset.intersection(*(part.file_columns for part in parts)),
+        run_key=tuple(frozenset.intersection(*copies) for copies in by_position),
+        is_incremental=any(part.is_incremental for part in parts),
+        skip=next((part.skip for part in parts if part.skip), None),
         repeated_by=next((part.repeated_by for part in parts if part.repeated_by), None),
         full_rows_from=next((part.full_rows_from for part in parts if part.full_rows_from), None),
         conditions=tuple(dict.fromkeys(condition for part in parts for condition in part.conditions)),
@@ -109,24 +141,72 @@ def _combined(edges: Sequence[PlanEdge], parts: Sequence[_NewRows]) -> _NewRows:
 def _check_write(rows: _NewRows, rule: MergeRule | None) -> None:
     if rule is None:
         if rows.repeated_by:
-            raise _refusal(rows.repeated_by, "may give a row again in a later run, which only a merge can absorb")
+            raise _refusal(rows, rows.repeated_by, "may give a row again in a later run, which only a merge can absorb")
         return
 
     if rows.full_rows_from and rule.delete_if:
         raise _refusal(
-            rows.full_rows_from, "repeats the rows of a full source, which would undo deletions by delete_if="
+            rows, rows.full_rows_from, "repeats the rows of a full source, which would undo deletions by delete_if="
         )
 
     for condition in rows.conditions:
         if not condition.is_met_by(rule):
-            unless = (
-                "its key is the merge's on=" if condition.is_whole_key else "on= or sequence_by= is the file's column"
-            )
-            raise _refusal(condition.node, f"would merge the results of single runs, unless {unless}")
+            needed = "includes the key of skip_existing" if rows.skip else "is the file's column"
+            unless = "its key is the merge's on=" if condition.is_whole_key else f"on= or sequence_by= {needed}"
+            raise _refusal(rows, condition.node, f"would merge the results of single runs, unless {unless}")
 
 
-def _refusal(node: Node, problem: str) -> SpecError:
-    return per_run_error(f"{node.call} {problem}")
+def _refusal(rows: _NewRows, node: Node, problem: str) -> SpecError:
+    if rows.skip is None:
+        return per_run_error(f"{node.call} {problem}")
+    return per_run_error(f"{node.call} {problem}", cause=f"{rows.skip.call} on the output")
+
+
+# --- skip_existing ---------------------------------------------------------------------------------------------------
+
+
+def skips_of_output(output: Node, is_output: Callable[[Provenance], bool]) -> list[Node]:
+    """Return each `skip_existing` whose table the job writes."""
+    skips = (node for node in topological(output) if isinstance(node, SkipExistingNode))
+    return [skip for skip in skips if is_output(provenance_of(skip.inputs[1]))]
+
+
+def refuse_lost_rows(output: Node, skip: Node, sink: DataSink, mode: str) -> None:
+    """Raise SpecError if the write would delete the skipped rows, or hide failed ones from all later runs."""
+    if mode not in ("append", "merge"):
+        raise SpecError(
+            f'{skip.call} leaves out the rows that the output has, so mode="{mode}" would delete them; append or merge '
+            "into a table, or remove skip_existing() to compute all rows again"
+        )
+
+    after_skip = downstream(output, lambda node: node is skip)
+    after_split = downstream(output, lambda node: node in after_skip and node.row_count.splits_rows)
+    steps = [
+        str(node.call)
+        for node in topological(output)
+        if node.drops_failed_records and after_split.intersection(node.inputs)
+    ]
+    if after_split and sink.row_policy():
+        steps.append("the write")
+    if steps:
+        split = next(node for node in topological(output) if node in after_split)
+        raise SpecError(
+            f"{steps[0]} cannot skip or keep bad records: {split.call} gives several rows one key, so {skip.call} "
+            "would never let a failed one through again; move skip_existing() after that step, with a key for each of "
+            'its rows, or use on_error="fail"'
+        )
+
+
+def failed_rows_return(root: Node) -> bool:
+    """Return whether the next run of a load tries all failed records again."""
+    if any(read.incremental for read in reads_of(root)):
+        return False
+
+    # A group, an unmatched row or a check gives its result even without the failed records, and that result is final.
+    final_roles = (InputRole.GROUPED, InputRole.MISSED, InputRole.CHECKED)
+    incomplete = downstream(root, lambda node: node.drops_failed_records)
+    edges = (edge for node in incomplete for edge in edges_of(node))
+    return not any(edge.source in incomplete and edge.use.role in final_roles for edge in edges)
 
 
 # --- columns that the new files lack ---------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan
 
 def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Apply all rules. With `is_ordered`, the order of the result can be observed."""
-    plan = _with_pinned_strategies(plan, is_ordered=is_ordered)
+    plan = _with_pinned_strategies(_with_comparable_uuids(plan), is_ordered=is_ordered)
     for rule in RULES:
         plan = rule(plan)
     return plan
@@ -144,6 +144,18 @@ def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
     return prune_columns(filtered)
 
 
+def _with_comparable_uuids(plan: ResolvedPlan) -> ResolvedPlan:
+    """Give each `skip_existing` the keys that its types require, before any rule relies on those keys."""
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if not isinstance(node, nodes.SkipExistingNode):
+            return plan.with_inputs(node, inputs)
+        join = node.with_comparable_uuids([plan.row_schemas[source] for source in inputs])
+        return plan.copy(node, inputs=inputs, spec=join.spec)
+
+    return replace(plan, root=rewritten(plan.root, rewrite))
+
+
 def _with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Pin the strategy of joins with `broadcast=`, an observable order, or a schema but a schemaless right side.
 
@@ -179,7 +191,9 @@ def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
         node.call, (table,), Projection({name: Column(name) for name in names}, keeps_others=False)
     )
     distinct = nodes.DistinctNode(node.call, (keys,), Key("join", names))
-    matched = replace(node, inputs=(distinct, records), spec=replace(node.spec, how="semi"))
+    matched = nodes.JoinNode(
+        node.call, (distinct, records), replace(node.spec, how="semi"), node.broadcast, node.strategy
+    )
     types = {name: plan.row_schemas[table].types[name] for name in names}
     plan.row_schemas[keys] = plan.row_schemas[distinct] = RowSchema(types, is_open=False)
 

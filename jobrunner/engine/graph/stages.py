@@ -41,10 +41,10 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
         return {table.location: table.scan for table in self.tables}
 
 
-def per_run_error(problem: str) -> SpecError:
+def per_run_error(problem: str, *, cause: str = "an incremental source") -> SpecError:
     """Return the error for a step whose result would depend on how the input is divided among runs."""
     return SpecError(
-        f"with an incremental source, {problem}; load the rows into a table first and compute from all of that table, "
+        f"with {cause}, {problem}; load the rows into a table first and compute from all of that table, "
         f"or pass {option('per_run', True)} to get a result for each run's rows alone"
     )
 
@@ -178,11 +178,17 @@ class Stage(msgspec.Struct, frozen=True):
 class LogicalPlan(Protocol):
     """The operations of a dataset, whose stages depend on its files and its output."""
 
-    def with_wanted_files(self, graph: "JobGraph", settings: Settings, *, per_run: bool) -> "JobGraph":
-        """Drop new files in partitions that filters exclude.
+    def checked_as_load(
+        self, graph: "JobGraph", is_output: Callable[[Provenance], bool], *, mode: str, per_run: bool
+    ) -> "JobGraph":
+        """Apply the rules for new rows, which come from an incremental source or from `skip_existing` on the output.
 
-        Raises SpecError if incremental runs could miss rows or, unless `per_run`, give another table than a single run.
+        Raises SpecError if several runs could lose rows or, unless `per_run`, give another table than a single run.
         """
+        ...
+
+    def with_wanted_files(self, graph: "JobGraph", settings: Settings) -> "JobGraph":
+        """Drop new files in partitions that filters exclude."""
         ...
 
     def compile(
@@ -211,6 +217,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     retries: int = 0
     timeout_s: float = 0.0
     max_error_rate: float | None = None  # The job fails if a larger fraction of a function's calls fail.
+    skips_own_rows: bool = False  # A `skip_existing` reads the output.
+    failed_rows_return: bool = False  # That also makes the next run try all failed records again.
     min_rows: int = 0  # The job fails if it has fewer rows to write.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
@@ -316,6 +324,11 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         mode = getattr(self.output_format, "mode", "")
         only_adds = self.output_format.open_sink().is_transactional and mode in ("append", "merge")
         return only_adds and self.max_error_rate == 1
+
+    @property
+    def stops_at_outage(self) -> bool:
+        """False if a long series of failures only warns. Rows that always fail become adjacent as others succeed."""
+        return not (self.failed_rows_return and self.may_fail_all_calls)
 
     @property
     def has_timeouts(self) -> bool:

@@ -180,6 +180,7 @@ def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
         retries=graph.retries,
         timeout_s=graph.timeout_s,
         max_error_rate=graph.max_error_rate,
+        stops_at_outage=graph.stops_at_outage,
         **asdict(section),
     )
     return [
@@ -542,6 +543,7 @@ def build_job(
         bad_records_max=plan.input.count_max,
         max_error_rate=plan.input.max_error_rate,
         may_fail_all_calls=request.graph.may_fail_all_calls,
+        is_incremental=request.new_files is not None,
         min_rows=request.graph.min_rows,
         params=mask_params({name: str(value) for name, value in request.params.items()}),
         command=request.command,

@@ -45,6 +45,12 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
         return params
 
     @property
+    def mode(self) -> str:
+        """The mode of the write, for a table or for files."""
+        format = self.graph.output_format
+        return getattr(format, "mode", "error") if format.open_sink().is_transactional else self.file_mode
+
+    @property
     def file_mode(self) -> FileMode:
         """The option `mode` for an output of files. For a table it is "error", because its format holds the mode."""
         if self.graph.output_format.open_sink().is_transactional:

@@ -225,7 +225,8 @@ class ErrorGuard:
         records = [call.record for call in self._suspended if call.error is not None]
         until_setup = _SUSPENDED_MIN << slot_state().futile_setups.get(self.policy.name, 0)
         until_outage = self._bad_records.plan.consecutive_failures_max - consecutive_failures.get(self.policy.name, 0)
-        if len(records) >= min(until_setup, until_outage, _SUSPENDED_MAX):
+        would_stop_job = self._bad_records.plan.stops_at_outage and len(records) >= until_outage
+        if would_stop_job or len(records) >= min(until_setup, _SUSPENDED_MAX):
             return True
 
         last = records[-1]
@@ -297,13 +298,21 @@ class ErrorGuard:
 
         name = self.policy.name
         failures = consecutive_failures[name] = consecutive_failures.get(name, 0) + 1
-        if failures >= self._bad_records.plan.consecutive_failures_max:
-            self._suspect_gpu()
+        plan = self._bad_records.plan
+        if failures < plan.consecutive_failures_max:
+            return
+
+        self._suspect_gpu()
+        if plan.stops_at_outage:
             raise Fatal(
                 f"{name} failed for {failures} records in a row, last with {reason}; if this is an outage, resume the "
                 "job once it is over, and otherwise raise input.consecutive_failures_max",
                 has_too_many_bad_records=True,
             )
+        self._task.warnings.add(
+            f"{name} failed for at least {plan.consecutive_failures_max} records in a row, which may be an outage; "
+            "the next run tries them again"
+        )
 
     def _call_with_retries(self, results_of: Results, call: RecordCall, argument: object) -> None:
         """Call until a try succeeds or none is left. Only the last try writes to named outputs."""

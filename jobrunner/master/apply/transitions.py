@@ -334,8 +334,7 @@ def _check_tally(
     # Treat all stages as complete, even those with lost output that is no longer needed.
     if job.all_sealed():
         complete = set(parents)
-    error_text = job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate)
-    if error_text and not job.submit.may_fail_all_calls:
+    if error_text := job.tally.failed_calls_error(parents, complete, job.submit):
         state.fail_job(job, JobError("bad_records", error_text))
     elif confirmed_error := job.tally.confirmed_error(parents, complete):
         name, message = confirmed_error

@@ -142,6 +142,7 @@ class InputPlan(InputSection, frozen=True):
     retries: int = 0
     timeout_s: float = 0.0
     max_error_rate: float | None = None  # The run option that limits the fraction of a function's calls that fail.
+    stops_at_outage: bool = True  # Otherwise reaching `consecutive_failures_max` only causes a warning.
 
     @property
     def count_max(self) -> int:

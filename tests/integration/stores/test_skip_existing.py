@@ -1,11 +1,14 @@
 """One program for new input, failed rows and a fixed function, with each kind of table."""
 
 import os
+import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from uuid import UUID
 
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
@@ -90,3 +93,109 @@ def test_directory_of_other_files_is_not_a_missing_table(tmp_path: Path) -> None
     with pytest.raises(jr.SpecError, match=r"^skip_existing: .* neither a Delta table nor empty .*read_parquet"):
         rows.skip_existing(tmp_path / "done", on="id").count(inline=True)
     assert rows.skip_existing(jr.read_parquet(tmp_path / "done"), on="id").count(inline=True) == 0
+
+
+def test_every_kind_of_table_is_recognized_as_the_output(table: Table) -> None:
+    done, write = table
+    todo = jr.from_items([{"id": 1}]).skip_existing(done, on="id")
+    for _ in ("missing", "existing"):
+        with pytest.raises(jr.SpecError, match=r"skip_existing.* would delete"):
+            write(todo, mode="overwrite", per_run=True, inline=True)
+        write(todo, mode="append", inline=True)
+
+
+def test_query_is_recognized_as_the_output(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/db"
+    rows = jr.from_arrow(pa.table({"id": [1]}))
+    rows.write_database(url, "done", inline=True)
+    for database in (url, lambda: sqlite3.connect(tmp_path / "db")):
+        todo = rows.skip_existing(jr.read_database(database, query="SELECT id FROM main.Done"), on="id")
+        todo.write_database(url, "one", mode="overwrite", inline=True)
+        with pytest.raises(jr.SpecError, match="would delete"):
+            todo.write_database(url, "done", mode="overwrite", inline=True)
+
+
+@pytest.mark.parametrize("on", ["id", ["id", "n"]], ids=str)
+def test_uuid_is_found_in_any_form(on) -> None:
+    ids = [UUID(int=0xA), UUID(int=0xB)]
+    objects = jr.from_items([{"id": id, "n": 0} for id in ids])
+    column = jr.from_arrow(pa.table({"id": pa.array([id.bytes for id in ids], pa.uuid()), "n": [0, 0]}))
+    text = jr.from_arrow(pa.table({"id": list(map(str, ids)), "n": [0, 0]}))
+    other_spelling = jr.from_items([{"id": id.hex.upper(), "n": 0} for id in ids])
+
+    for rows, done in [(objects, text), (column, text), (objects, column), (text, column), (other_spelling, column)]:
+        todo = rows.skip_existing(done.limit(1), on=on)
+        assert todo.collect(inline=True, slots=1) == rows.collect(inline=True, slots=1)[1:]
+
+
+def test_uuid_key_works_on_the_second_night(table: Table) -> None:
+    done, write = table
+    for count in (1, 2):
+        todo = jr.from_items([{"id": UUID(int=id)} for id in range(count)]).skip_existing(done, on="id")
+        write(todo, mode="append", inline=True)
+    assert done.count(inline=True) == 2
+
+
+def test_group_needs_the_whole_key(tmp_path: Path) -> None:
+    todo = jr.from_items([{"id": 1, "part": 1}]).skip_existing(tmp_path / "done", on=["id", "part"])
+    write = partial(jr.Dataset.write_delta, url=tmp_path / "done", inline=True)
+    whole = todo.groupby("part", "id").aggregate(n=jr.Count())
+    with pytest.raises(jr.SpecError, match=r"skip_existing.* per_run"):
+        write(todo.groupby("id").aggregate(n=jr.Count()), mode="append")
+    with pytest.raises(jr.SpecError, match="includes the key of skip_existing"):
+        write(whole, mode="merge", on="id")
+    assert write(whole.limit(5), mode="merge", on=["id", "part"]).report.rows_inserted == 1
+
+
+@pytest.mark.parametrize("materializes", [False, True])
+def test_part_of_a_row_must_not_be_set_aside(materializes: bool, tmp_path: Path) -> None:
+    todo = jr.from_items([{"id": 1, "part": [1, 2]}]).skip_existing(tmp_path / "done", on="id")
+    write = partial(jr.Dataset.write_delta, url=tmp_path / "done", mode="append", per_run=True, inline=True)
+    for split in (todo.explode("part"), todo.flat_map(lambda row: [row, row], on_error="skip")):
+        parts = split.materialize(inline=True) if materializes else split
+        with pytest.raises(jr.SpecError, match=r"^map.* cannot skip or keep"):
+            write(parts.map(dict, on_error="keep"))
+        with pytest.raises(jr.SpecError, match=r"^the write cannot skip or keep"):
+            write(parts, on_error="skip")
+    assert write(parts).report.rows_inserted == 2
+
+
+def test_sample_picks_other_positions_in_each_run(tmp_path: Path) -> None:
+    for night in range(2):
+        rows = jr.from_items([{"night": night, "id": id} for id in range(40)])
+        todo = rows.skip_existing(tmp_path / "done", on=["night", "id"])
+        todo.sample(0.5).write_delta(tmp_path / "done", mode="append", inline=True)
+    ids = [row["id"] for row in jr.open_output(tmp_path / "done")]
+    assert len(ids) < 2 * len(set(ids))
+
+
+def test_series_of_failures_only_warns_if_the_rows_return(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "in.csv").write_text("id\n0\n1\n2\n3\n")
+
+    def run(*, skipped: str = "done", incremental: bool = False, rate: float = 1) -> jr.JobResult:
+        todo = jr.read_csv(tmp_path / "in.csv", incremental=incremental).skip_existing(tmp_path / skipped, on="id")
+        labels = todo.map(partial(label, (0, 1, 2)), on_error="keep")
+        settings = {"input.consecutive_failures_max": 2}
+        return labels.write_delta(tmp_path / "done", mode="append", max_error_rate=rate, settings=settings, inline=True)
+
+    for change in ({"skipped": "other"}, {"incremental": True}, {"rate": 0.9}):
+        with pytest.raises(jr.TaskError, match="2 records in a row"):
+            run(**change)
+    assert run().report.rows_inserted == 1
+    assert "may be an outage" in caplog.text
+
+
+@pytest.mark.parametrize("inline", [True, pytest.param(False, marks=pytest.mark.extended)])
+def test_load_whose_calls_all_fail_records_nothing(inline: bool, tmp_path: Path) -> None:
+    def run(*, rows: int, failures: int) -> jr.JobResult:
+        path = tmp_path / f"{rows}.csv"
+        path.write_text("\n".join(map(str, ["id", *range(rows)])))
+        function = partial(label, tuple(range(failures)))
+        labels = jr.read_csv(path, incremental=True).map(function, on_error="keep", schema={"id": "int64"})
+        return labels.write_delta(tmp_path / "done", mode="append", max_error_rate=1, inline=inline)
+
+    run(rows=99, failures=99)
+    with pytest.raises(jr.TaskError, match="no call succeeded"):
+        run(rows=100, failures=100)
+    assert run(rows=100, failures=0).report.rows_inserted == 100
+    assert run(rows=101, failures=100).report.rows_inserted == 1

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 
@@ -44,6 +44,10 @@ class DatabaseAddress(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return shown_url(self.url)
+
+    def may_be(self, other: "DatabaseAddress") -> bool:
+        """Return whether two addresses may name one database. Hosts are ignored, because a server has many names."""
+        return self.path == other.path and urlsplit(self.url).path == urlsplit(other.url).path
 
 
 def is_database_url(text: str) -> bool:

@@ -21,6 +21,7 @@ from jobrunner.data.formats.database.format import check_sql_options
 from jobrunner.data.formats.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
 from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.options import normalize_column_names
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, StorageFailed
@@ -185,6 +186,11 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
 class _DriverSource(DataSource):
     has_unsized_work = True
     pins_versions = False
+    format: DriverQuery
+
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        sql = self.format.table or self.format.query or ""
+        return Provenance(identity=tuple(urls), relations=((None, sql),))
 
 
 @contextmanager
