@@ -12,6 +12,7 @@ Arrow "batches". A *branch* is one of several stages whose outputs, in order, ma
 
 import base64
 import inspect
+import pickle
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -721,6 +722,23 @@ class RestoreSplits(Operator, frozen=True):
                 task().split = SplitInfo(*record)
             else:
                 yield record
+        task().split = task().whole_split
+
+
+class AttachSplits(Operator, frozen=True):
+    """Pair each record with its `task().split`. Unlike a mark, that survives when the records go to different tasks."""
+
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
+        return ((pickle.dumps(task().split), record) for record in items)
+
+
+class DetachSplits(Operator, frozen=True):
+    """The inverse of `AttachSplits`."""
+
+    def run(self, items: Iterator[tuple[bytes, object]]) -> Iterator[object]:
+        for split, pairs in groupby(items, itemgetter(0)):
+            task().split = pickle.loads(split)
+            yield from map(itemgetter(1), pairs)
         task().split = task().whole_split
 
 

@@ -384,6 +384,7 @@ class DataSource:
         format: The format, which holds the options.
         required_extra: The extra of jobrunner that must be installed, if any.
         has_unsized_work: True if the input's size does not predict the work. Each worker slot then gets a task.
+        splits_evenly: True if it gives as many splits as requested. Otherwise a dataset may call `splits` to find out.
         pins_versions: False if a later run may read other records from the same split, which is then never reused.
         has_history: True if an incremental job can ask for the rows that were appended since a version.
         pinned_version: The version of a table that the options name, if any.
@@ -394,6 +395,7 @@ class DataSource:
 
     required_extra: Extra | None = None
     has_unsized_work = False
+    splits_evenly = False
     pins_versions = True
     has_history = False
     pinned_version: int | None = None

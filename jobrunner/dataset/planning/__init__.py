@@ -12,6 +12,7 @@
     optimizer    the rules that make a plan cheaper, such as moving filters towards the sources
     estimates    upper bounds on the size of a node
     arrangements whether a window can use the shuffle and the sort of an earlier one
+    spreading    where rows are spread over many tasks, for an expensive function
     shared_sources  one stage for the many sources of a union
     merging      the stages that follow if the rows are merged into a table
     compiler     the choice of operators for each node; `branches` turns chains of operators into stages

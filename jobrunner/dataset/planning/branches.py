@@ -18,8 +18,10 @@ from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.operators import (
     Apply,
+    AttachSplits,
     ByPosition,
     ChunksByFile,
+    DetachSplits,
     Fused,
     Head,
     Load,
@@ -348,6 +350,20 @@ class Stages:
             ]
         return branches
 
+    def spread(self, branches: Sequence[Branch]) -> Branch:
+        """Divide the records evenly among many tasks, in order. They keep their `task().split` if it is known."""
+        if not any(branch.source is not None or branch.knows_splits for branch in branches):
+            spread = self.gather(self.limit_fan_in(branches), is_even=True)
+        else:
+            attach, detach = _split_carriers(branches)
+            attached = self.limit_fan_in([branch.then(attach) for branch in branches])
+            spread = replace(self.gather(attached, is_even=True).then(detach), knows_splits=True)
+
+        # Field names are not sent along with batches, so keep the steps that track them.
+        if spread.gives_batches and len(branches) == 1:
+            return replace(spread, steps=branches[0].steps, tracks_fields=branches[0].tracks_fields)
+        return spread
+
     def gather(self, branches: Sequence[Branch], *, tasks: int = 0, is_even: bool = False) -> Branch:
         """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer.
 
@@ -388,6 +404,15 @@ class Stages:
             receiver, edges = self.with_broadcasts(branch, count_stages)
             numbered.append(receiver.then(make_operator(branch, edges, position), call))
         return numbered
+
+
+def _split_carriers(branches: Sequence[Branch]) -> tuple[Operator, Operator]:
+    """Return the operators that carry `task().split` across a shuffle."""
+    if not all(branch.gives_batches for branch in branches):
+        return AttachSplits(), DetachSplits()
+    from jobrunner.dataset.tables.exchange import AddSplitColumn, RemoveSplitColumn
+
+    return AddSplitColumn(), RemoveSplitColumn()
 
 
 def _input_form(branch: Branch) -> Takes:

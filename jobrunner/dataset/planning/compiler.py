@@ -32,6 +32,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.shared_sources import with_shared_sources
+from jobrunner.dataset.planning.spreading import nodes_to_spread
 from jobrunner.dataset.records.columns import JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
@@ -221,7 +222,7 @@ class Compiler:
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
         uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
-        limits_to_spread = _limits_before_expensive_calls(all_nodes) - before_limits
+        to_spread = nodes_to_spread(self.plan)
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
 
         for node in all_nodes:
@@ -234,8 +235,10 @@ class Compiler:
                 self._compile(node)
             if len(node.inputs) > 1 and not self.plan.keeps_sources:
                 self._set_branches(node, with_shared_sources(self._branches_of(node)))
-            if node in limits_to_spread:
-                self._set_branches(node, [self.stages.gather(self._branches_of(node), is_even=True)])
+            if node in to_spread and node in self._tables:
+                self._tables[node] = self._table_planner.spread(node, self._tables[node])
+            elif node in to_spread:
+                self._branches[node] = [self.stages.spread(self._branches[node])]
 
             branches = self._branches_of(node)
             if uses[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
@@ -370,16 +373,6 @@ def _nodes_before_limits(all_nodes: Sequence[Node]) -> set[Node]:
         if is_limit(node) or node in upstream:
             upstream.update(source for source in node.inputs if not any(use.shuffles for use in source.uses))
     return upstream
-
-
-def _limits_before_expensive_calls(all_nodes: Sequence[Node]) -> set[Node]:
-    """Return the limits whose single task may also make the calls of an expensive function."""
-    upstream = set[Node]()
-    for node in reversed(all_nodes):
-        moves_records = is_limit(node) or any(use.shuffles and not use.is_join_side for use in node.uses)
-        if (node.has_expensive_calls or node in upstream) and not moves_records:
-            upstream.update(node.inputs)
-    return {node for node in upstream if is_limit(node)}
 
 
 def _scan_notes(

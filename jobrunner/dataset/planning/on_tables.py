@@ -283,6 +283,13 @@ class TablePlanner:
                 branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
         return self.unordered(TypedBranches([branch.then(Sort(table.order), table.order_call)], table.types))
 
+    def spread(self, node: Node, table: TypedBranches) -> TypedBranches:
+        """Divide the rows of a node evenly among many tasks, in order."""
+        # A later window must not assume that the rows still lie as this one has left them.
+        self._windows.pop(node, None)
+        table = self.in_order(table)
+        return replace(table, branches=[self._stages.spread(table.branches)])
+
     def _by_range(
         self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
     ) -> Branch:

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.client.remote import handle
+from jobrunner.dataset.planning import spreading
+from jobrunner.engine.planner import file_cuts
 
 NUMBERS = pa.table({"id": range(1000)})
 
@@ -116,10 +119,50 @@ def test_options_of_expensive_calls_give_small_tasks(option: str, tmp_path: Path
         assert result.status.stages[0].tasks == 10
 
 
-@pytest.mark.parametrize("rows", [jr.from_arrow(NUMBERS), jr.from_items(NUMBERS.to_pylist())])
-def test_expensive_calls_after_a_limit_are_spread_in_order(rows: jr.Dataset) -> None:
-    placed = rows.limit(40).select("id").map(lambda row: (row["id"], jr.task().partition), retries=1)
+class OneSplit(jr.InputFormat):
+    def splits(self, urls, context):
+        yield jr.InputSplit("all")
+
+    def read_split(self, split, context):
+        yield from NUMBERS[:40].to_pylist()
+
+
+FIRST = jr.from_arrow(NUMBERS[:40])
+OTHERS = jr.from_arrow(NUMBERS[40:])
+IN_FEW_TASKS = {
+    "limit of rows": lambda: jr.from_arrow(NUMBERS).limit(40),
+    "limit of records": lambda: jr.from_items(NUMBERS.to_pylist()).limit(40),
+    "new rows": lambda: jr.from_arrow(NUMBERS).skip_existing(OTHERS, on="id"),
+    "new records": lambda: jr.from_items(NUMBERS.to_pylist()).skip_existing(OTHERS, on="id"),
+    "window": lambda: FIRST.with_columns(id=40 - jr.row_number().over(order_by="id", descending=True)),
+    "one split": lambda: jr.read("all", OneSplit()),
+    "stored batches": lambda: FIRST.map_batches(lambda batch: batch).materialize(inline=True, mappers=1),
+}
+
+
+@pytest.mark.parametrize("name", IN_FEW_TASKS)
+def test_rows_are_spread_in_order_before_expensive_calls(name: str) -> None:
+    placed = IN_FEW_TASKS[name]().select("id").map(lambda row: (row["id"], jr.task().partition), retries=1)
     ids, tasks = zip(*placed.collect(inline=True, slots=1), strict=True)
     assert ids == tuple(range(40))
     assert len(set(tasks)) == 10
-    assert placed.take(9, inline=True) == [(id, 0) for id in range(9)]
+    assert placed.take(9, inline=True, slots=1) == [(id, 0) for id in range(9)]
+
+
+def test_large_document_is_spread_and_keeps_its_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (spreading, file_cuts):
+        monkeypatch.setattr(module, "RECORD_SPLIT_BYTES_MAX", 100)
+    path = tmp_path / "all.json"
+    path.write_text(json.dumps(NUMBERS[:40].to_pylist(), indent=1))
+
+    for schema in (None, NUMBERS.schema):
+        rows = jr.read_json(path, schema=schema)
+        places = rows.map(lambda row: (jr.task().split.path, jr.task().partition), retries=1)
+        assert set(places.collect(inline=True, slots=1)) == {(str(path), task) for task in range(10)}
+
+
+def test_window_after_spread_rows_sees_all_of_them() -> None:
+    first = FIRST.with_columns(a=jr.row_number().over(order_by="id"))
+    second = first.with_columns(b=jr.row_number().over(order_by="id"))
+    rows = second.union(first.map(dict, retries=1)).collect(inline=True, slots=1)
+    assert [row["b"] for row in rows[:40]] == list(range(1, 41))

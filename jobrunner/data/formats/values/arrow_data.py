@@ -81,6 +81,7 @@ class ArrowData(InputFormat):
 class _ArrowDataSource(DataSource):
     format: ArrowData
     has_unsized_work = True
+    splits_evenly = True
 
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
         return TableSize(rows=len(self.format.table), bytes=self.format.table.select(schema.names).nbytes)

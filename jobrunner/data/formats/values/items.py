@@ -104,6 +104,7 @@ class Items(InputFormat):
 
 class _ItemSource(DataSource):
     has_unsized_work = True
+    splits_evenly = True
 
 
 def _shared_object(index: int) -> object:
