@@ -24,6 +24,7 @@ from jobrunner.data.formats.lakehouse.table import (
     object_store_options,
 )
 from jobrunner.data.formats.outputs import DataSink
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.scans import ColumnTest, Junction, ScanFilter, TableSize
 from jobrunner.data.formats.tabular.value_ranges import ValueRange
 
@@ -40,6 +41,7 @@ __all__ = [
     "LakehouseFormat",
     "LakehouseTable",
     "ScanFile",
+    "Provenance",
     "ScanFilter",
     "ScanSelection",
     "TableAddress",

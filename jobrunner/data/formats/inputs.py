@@ -308,7 +308,7 @@ class InputFormat:
         """Divide `urls`, the job's input, into splits, one per map task. Runs in the submitter.
 
         A split must pin the version of its data, because every attempt of a task must read the same records.
-        `context` has the desired size and number of splits.
+        `context` has the desired size and number of splits. A dataset may call this method more than once.
         """
         return self.open_source().splits(urls, context)
 

@@ -136,7 +136,7 @@ class NarrowedSplits(FormatWrapper, InputFormat):
         format: InputFormat,
         encoded_schema: bytes,
         plan_splits: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
-        snapshots: "Sequence[TableSnapshot]" = (),
+        snapshots: Sequence[TableSnapshot] = (),
     ) -> None:
         self.format = format
         self.encoded_schema = encoded_schema

@@ -67,7 +67,10 @@ def _has_few_tasks(plan: ResolvedPlan, node: Node) -> bool:
             # A stored batch is one line, which cannot be divided.
             return node.method == "map_batches"
         case nodes.ReadNode():
-            source = plan.pruned_source(node).input if node in plan.scans else node.source
+            # The job's own selection stays unused, in case it can list its splits only once.
+            source = (
+                plan.scans[node].narrow(plan.columns(node), node.hints).input if node in plan.scans else node.source
+            )
             try:
                 return _is_unsplittable(node, source)
             except Exception:

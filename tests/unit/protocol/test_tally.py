@@ -6,12 +6,17 @@ import msgspec
 import pytest
 
 from jobrunner import Job
+from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.tally import JobTally, PhaseTotals
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult
-from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
+from jobrunner.support.ids import AttemptId, Hash, StageName, Token, job_id_from_number
 from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, JOB_FILES_MAX, UNDECODABLE
 from jobrunner.support.spec.notes import AttemptNotes, CallCounts
+
+
+def submission(max_error_rate: float | None) -> SubmitJob:
+    return SubmitJob(job_id_from_number(1), "job", "/out", Hash(""), Hash(""), [], 1, 0, max_error_rate=max_error_rate)
 
 
 def report(
@@ -89,10 +94,12 @@ def test_share_of_failed_calls_is_judged_over_parallel_stages() -> None:
     parents = {"left": [], "right": [], "both": ["left", "right"]}
     tally = JobTally()
     tally.add(calls("left", 0, failed=10))
-    assert tally.failed_calls_error(parents, {"left"}, 0.1) == ""
+    assert tally.failed_calls_error(parents, {"left"}, submission(0.1)) == ""
     tally.add(calls("right", 0, failed=0))
-    assert tally.failed_calls_error(parents, {"left", "right"}, 0.5) == ""
-    assert "f failed for 10 of 20 records (50%)" in tally.failed_calls_error(parents, {"left", "right"}, 0.49)
+    assert tally.failed_calls_error(parents, {"left", "right"}, submission(0.5)) == ""
+    assert "f failed for 10 of 20 records (50%)" in tally.failed_calls_error(
+        parents, {"left", "right"}, submission(0.49)
+    )
 
 
 def test_rerun_replaces_failed_calls_of_its_task() -> None:
@@ -101,11 +108,11 @@ def test_rerun_replaces_failed_calls_of_its_task() -> None:
     tally.add(calls("map", 0, failed=0))
     tally.add(calls("map", 1, failed=3))
     for partition, failed, total in [(0, 10, 13), (1, 0, 10), (1, 10, 20)]:
-        assert tally.failed_calls_error({"map": []}, {"map"}, None) == ""
+        assert tally.failed_calls_error({"map": []}, {"map"}, submission(None)) == ""
         tally.add(calls("map", partition, failed=failed), is_rerun=True)
         assert tally.calls["f"] == CallCounts(records=20, failed=total, are_kept=True)
         assert tally.counters == {BAD_RECORDS: total, BAD_RECORDS_KEPT: total}
-    assert "no call succeeded" in tally.failed_calls_error({"map": []}, {"map"}, None)
+    assert "no call succeeded" in tally.failed_calls_error({"map": []}, {"map"}, submission(None))
 
 
 def test_rerun_leaves_no_trace_of_the_discarded_counts() -> None:
