@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
@@ -26,7 +25,6 @@ from jobrunner.dataset.expressions.tree import (
     conjuncts,
     declared_type,
 )
-from jobrunner.dataset.fields import KnownFields
 from jobrunner.dataset.lineage import (
     NO_COLUMNS,
     OPAQUE,
@@ -303,7 +301,7 @@ class DecodeNode(MapNode, frozen=True, eq=False):
     """The records of a materialized dataset without a schema, with the types that were known when it was stored."""
 
     stored_schema: RowSchema = UNKNOWN_SCHEMA
-    fields: KnownFields = msgspec.field(default_factory=dict)  # They include those of dropped records.
+    fields: Mapping[object, bool] = {}  # Its `KnownFields`, which include those of dropped records.
 
     # What was known about the fields that only some records have with a type. See `planning/known_types.py`.
     mark_depth: int = 0

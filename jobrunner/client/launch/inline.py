@@ -67,6 +67,7 @@ class LocalTasks(ABC):
 
     def __init__(self, built: BuiltJob) -> None:
         self._job = built.graph
+        self._submit = built.submit
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
@@ -128,7 +129,7 @@ class LocalTasks(ABC):
         assert self.attempt is not None
         if self.done[self.attempt.stage] < self.tasks[self.attempt.stage]:
             return
-        if message := self.tally.failed_calls_error(_parents(plan), self.done, self._job):
+        if message := self.tally.failed_calls_error(_parents(plan), self.done, self._submit):
             self.attempt = None  # No single task is at fault.
             raise Fatal(message)
 

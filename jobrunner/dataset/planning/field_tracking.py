@@ -158,5 +158,5 @@ def field_step(node: Node) -> FieldStep:
         dropped=sorted(name for name in lineage.removed if name not in renamed),
         renamed=renamed,
         added=[name for name, origin in lineage.named.items() if origin.column not in renamed],
-        stored=node.fields if isinstance(node, DecodeNode) else {},
+        stored=dict(node.fields) if isinstance(node, DecodeNode) else {},
     )

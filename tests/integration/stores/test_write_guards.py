@@ -183,7 +183,7 @@ def test_job_id_does_not_depend_on_whether_the_skipped_table_exists(caplog: pyte
 
 
 def test_rows_that_an_earlier_run_has_stored_do_not_overwrite_their_table() -> None:
-    store = partial(jr.read_delta("in").materialize, output="stored", job_id="monday", resume=True)
+    store = partial(jr.read_delta("in").materialize, output="stored", job_id="monday")
     store()
     append("in", 3)
     with pytest.raises(jr.SpecError, match="may have changed"):
