@@ -2,6 +2,7 @@
 
 preparation                   validate, list the input, pack the code and plan
 input_check, input_sampler    check the input files; sample them for TotalOrder()
+output_choice                 choose the committer; apply the rules of loads
 pipes, trial                  input that can be read only once; the option `limit`
 repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
 source_tables                 what `incremental` reads from Delta and Iceberg tables

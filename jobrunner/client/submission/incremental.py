@@ -9,7 +9,7 @@ table's list of loaded files. It is stored in files called *segments*, and is ch
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import combinations
@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.input_check import check_directories
+from jobrunner.client.submission.output_choice import checked_as_load
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.client.submission.source_tables import find_increments, positions_to_record
 from jobrunner.commit.lakehouse.directory import open_directory
@@ -136,12 +137,9 @@ def _check_job_steps(graph: JobGraph) -> None:
         raise per_run_error("the job's other inputs would be appended again in every run")
 
 
-def with_new_files(
-    request: JobRequest, settings: Settings, checked_as_load: Callable[[JobGraph], JobGraph]
-) -> JobRequest:
+def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     """Return the request with the files of its incremental sources.
 
-    `checked_as_load` applies a dataset's rules, which need the ids of the source tables.
     Raises IdleRun (nothing to do) if none is new, and SpecError if a loaded file has changed or the record is damaged.
     """
     _check_request(request)
@@ -181,7 +179,9 @@ def with_new_files(
             return replace(source, incremental=replace(options, tables=tables))
         return replace(source, incremental=replace(options, files=differences[_ListingArguments.of(source)].new))
 
-    graph = checked_as_load(graph.with_sources(with_files))
+    graph = graph.with_sources(with_files)
+    # The rules tell source tables apart by their ids, which are known only now.
+    graph = checked_as_load(replace(request, graph=graph), settings)
     if graph.logical_plan is not None:
         with_types = replace(graph, inferred_types=loaded.types)
         graph = graph.logical_plan.with_wanted_files(with_types, settings)

@@ -26,17 +26,15 @@ from typing import TYPE_CHECKING, Unpack, cast
 import msgspec
 
 from jobrunner.client.submission.job_keys import make_key
+from jobrunner.client.submission.output_choice import checked_as_load, choose_output
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.trial import check_trial_output, trial_division
-from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
-from jobrunner.commit.registry import choose_committer, committer_for, committer_named
-from jobrunner.data.formats.database.address import is_database_url
+from jobrunner.commit.registry import committer_for
 from jobrunner.data.formats.inputs import FileInputFormat, unwrapped, with_planning
-from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
@@ -59,7 +57,6 @@ from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.protocol.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
 from jobrunner.protocol.secret_masking import program_command
-from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.error_text import shown_value
 from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
 from jobrunner.support.ids import new_job_id
@@ -334,30 +331,6 @@ def _job_name(graph: JobGraph, default: str) -> str:
 # --- the output -------------------------------------------------------------------------------------------------------
 
 
-def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
-    """Return the committer of a job's output, and the request to pass to it. Raises SpecError."""
-    graph = request.graph
-    require_extras([graph.output_format])
-    if name := graph.output_format.open_sink().committer:
-        committer = committer_named(name)
-    elif is_database_url(request.output):
-        raise SpecError("the output is the URL of a database, which needs write_database or the format Database")
-    else:
-        committer = choose_committer(request.output, settings.output.commit)
-
-    output_request = OutputRequest(
-        url=request.output,
-        mode=request.file_mode,
-        input=graph.provenance(),
-        format=graph.output_format,
-        is_trial=bool(request.limit),
-        needs_lock=bool(settings.output.external_lock),
-        schema=graph.schemas.get(MAIN_OUTPUT, ""),
-        settings=settings.output,
-    )
-    return committer, output_request
-
-
 def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     """Check that the job may write its output. Return its canonical URL and its committer."""
     if settings.output.external_lock:
@@ -458,9 +431,9 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
     if request.graph.is_incremental:
         from jobrunner.client.submission.incremental import with_new_files
 
-        request = with_new_files(request, settings, partial(_checked_as_load, request, settings))
+        request = with_new_files(request, settings)
     else:
-        request = msgspec.structs.replace(request, graph=_checked_as_load(request, settings, request.graph))
+        request = msgspec.structs.replace(request, graph=checked_as_load(request, settings))
     graph = request.graph.compiled(
         output=request.output,
         settings=settings,
@@ -471,17 +444,6 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
         new_files = msgspec.structs.replace(request.new_files, types=graph.inferred_types)
         request = msgspec.structs.replace(request, new_files=new_files)
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
-
-
-def _checked_as_load(request: JobRequest, settings: Settings, graph: JobGraph) -> JobGraph:
-    if graph.logical_plan is None:
-        return graph
-
-    def is_output(input: Provenance) -> bool:
-        committer, output_request = choose_output(request, settings)
-        return committer.is_own_input(msgspec.structs.replace(output_request, input=input))
-
-    return graph.logical_plan.checked_as_load(graph, is_output, mode=request.mode, per_run=request.options["per_run"])
 
 
 def _divide_input(

@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from jobrunner.client.submission.idle_runs import IdleRun
+from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.client.submission.preparation import choose_output
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.storage.filesystem import preload, storage_errors
 from jobrunner.data.storage.listing import list_inputs
