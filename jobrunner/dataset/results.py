@@ -24,8 +24,6 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input, Job, job_from_graph
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lakehouse.formats import planned_snapshot
-from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
@@ -355,12 +353,7 @@ def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> P
 
     # A scan need not report its version, so the current one is recorded too.
     scanned = compiled.graph.provenance()
-    snapshots = list(scanned.snapshots)
-    for address in scanned.tables:
-        with table_errors("read", address):
-            if current := planned_snapshot(address):
-                snapshots.append(current)
-
+    snapshots = [*scanned.snapshots, *scanned.latest_versions()]
     by_version = {(snapshot.location, snapshot.version): snapshot for snapshot in snapshots}
     return Provenance(
         identity=tuple(sorted(identity)),

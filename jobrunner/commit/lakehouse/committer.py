@@ -36,6 +36,7 @@ from jobrunner.commit.object_store.checks import probe_location
 from jobrunner.commit.reader import VerifyReport
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.data.formats.lakehouse.formats import (
+    InputTable,
     LakehouseFormat,
     open_table,
     planned_snapshot,
@@ -98,8 +99,7 @@ class LakehouseCommitter(OutputCommitter):
     @classmethod
     def is_own_input(cls, request: OutputRequest) -> bool:
         address = request.format.open_sink().address(request.url)
-        with table_errors("write to", address):
-            is_read = address in request.input.tables or cls.locate(request) in _input_locations(request)
+        is_read = InputTable(address) in request.input.tables or cls.locate(request) in _input_locations(request)
         return is_read or super().is_own_input(request)
 
     @classmethod
@@ -359,7 +359,8 @@ class LakehouseAttempt(AttemptFiles):
 
 def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> TableSnapshot:
     """Return the version of the output table that the job reads, or `latest`. Later versions count as conflicts."""
-    versions = {each.version: each for each in request.input.snapshots if each.location == latest.location}
+    snapshots = [each for each in request.input.snapshots if isinstance(each, TableSnapshot)]
+    versions = {each.version: each for each in snapshots if each.location == latest.location}
     if latest.location in request.input.unknown_versions:
         raise SpecError(
             f"output: {shown_url(request.url)} may have changed since an earlier run of materialize() read it: pass "
@@ -375,8 +376,8 @@ def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> Tabl
 
 def _input_locations(request: OutputRequest) -> set[str]:
     """Return the directories of the tables that the job reads. Unlike names, directories identify tables uniquely."""
-    snapshots = [*request.input.snapshots, *map(planned_snapshot, request.input.tables)]
-    return {snapshot.location for snapshot in snapshots if snapshot}
+    snapshots = [*request.input.snapshots, *request.input.latest_versions()]
+    return {snapshot.location for snapshot in snapshots}
 
 
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:

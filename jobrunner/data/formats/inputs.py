@@ -32,7 +32,7 @@ from jobrunner.data.formats.lazy_imports import (
     value_texts,
 )
 from jobrunner.data.formats.options import PublicStructMeta
-from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.provenance import Provenance, TableVersion
 from jobrunner.data.formats.scans import ScanFilter, TableSize
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
@@ -64,7 +64,6 @@ from jobrunner.support.spec.plan_values import (
 from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.table import TableSnapshot
     from jobrunner.data.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -358,7 +357,7 @@ class ScanSelection(msgspec.Struct, frozen=True, kw_only=True):
     splits: Callable[[ReadContext], Iterable[InputSplit]]
     measure: Callable[[], TableSize | None] = lambda: None
     format: InputFormat | None = None
-    snapshots: Sequence[TableSnapshot] = ()
+    snapshots: Sequence[TableVersion] = ()
     files: int = 0
     stored_bytes: int = 0
     skipped_files: int = 0

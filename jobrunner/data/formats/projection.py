@@ -7,7 +7,6 @@ files, so `--resume` can reuse the tasks of unchanged files.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
@@ -31,7 +30,7 @@ from jobrunner.data.formats.inputs import (
     planning_of,
     unwrapped,
 )
-from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.provenance import Provenance, TableVersion
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
@@ -39,9 +38,6 @@ from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 from jobrunner.support.spec.scan_hints import ScanHints
-
-if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.table import TableSnapshot
 
 
 class NarrowedFiles(FormatWrapper, FileInputFormat):
@@ -136,7 +132,7 @@ class NarrowedSplits(FormatWrapper, InputFormat):
         format: InputFormat,
         encoded_schema: bytes,
         plan_splits: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
-        snapshots: Sequence[TableSnapshot] = (),
+        snapshots: Sequence[TableVersion] = (),
     ) -> None:
         self.format = format
         self.encoded_schema = encoded_schema

@@ -2,12 +2,21 @@
 
 from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
-if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot
+
+class TableVersion(Protocol):
+    """The part of a `TableSnapshot` that identifies it."""
+
+    location: str
+    version: int
+
+
+class VersionedTable(Protocol):
+    def latest(self) -> TableVersion | None:
+        """Return None if the table does not exist. Raises SpecError."""
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,10 +33,14 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
 
     identity: tuple[str, ...] = ()
     files: tuple[str, ...] = ()
-    tables: "tuple[TableAddress, ...]" = ()
-    snapshots: "tuple[TableSnapshot, ...]" = ()
+    tables: tuple[VersionedTable, ...] = ()
+    snapshots: tuple[TableVersion, ...] = ()
     unknown_versions: tuple[str, ...] = ()
     relations: tuple[tuple[str | None, str], ...] = ()
+
+    def latest_versions(self) -> list[TableVersion]:
+        """Return the current versions of those `tables` that exist. Raises SpecError."""
+        return [version for table in self.tables if (version := table.latest())]
 
     @classmethod
     def combined(cls, parts: Iterable["Provenance"]) -> "Provenance":

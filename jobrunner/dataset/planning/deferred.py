@@ -15,8 +15,6 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
-from jobrunner.data.formats.lakehouse.formats import planned_snapshot
-from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
@@ -253,12 +251,7 @@ def _with_seeds_of_run(root: Node, *, skips_own_rows: bool) -> Node:
 
 def _versions_of(root: Node) -> int:
     """Return a number that changes with each commit to the tables that a plan reads."""
-    total = 0
-    for address in provenance_of(root).tables:
-        with table_errors("read", address):
-            if snapshot := planned_snapshot(address):
-                total += snapshot.version + 1
-    return total
+    return sum(table.version + 1 for table in provenance_of(root).latest_versions())
 
 
 def _with_matching_files(source: Source, node: nodes.ReadNode, condition: Expression, settings: Settings) -> Source:

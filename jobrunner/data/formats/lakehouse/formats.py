@@ -117,6 +117,16 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         return self.open_sink().new_table_output().open_rows(stream, schema)
 
 
+class InputTable(msgspec.Struct, frozen=True):
+    """A table in a `Provenance`."""
+
+    address: TableAddress
+
+    def latest(self) -> TableSnapshot | None:
+        with table_errors("read", self.address):
+            return planned_snapshot(self.address)
+
+
 class TableSource(DataSource):
     """The source of a table format. A subclass implements `scan` and `read_split`.
 
@@ -147,7 +157,7 @@ class TableSource(DataSource):
             return load_snapshot(address, self.pinned_version)
 
     def provenance(self, urls: Sequence[str]) -> Provenance:
-        return Provenance(identity=tuple(urls), tables=tuple(self.addresses(urls)))
+        return Provenance(identity=tuple(urls), tables=tuple(map(InputTable, self.addresses(urls))))
 
     def is_missing(self, urls: Sequence[str]) -> bool:
         for address in self.addresses(urls):
