@@ -135,7 +135,7 @@ class DeferredPlan:
         # An overwrite reads all files.
         if not per_run and mode != "overwrite":
             refuse_dependence_on_runs(output, sink.merge_rule(), skips)
-        return replace(graph, skips_own_rows=bool(skips), failed_rows_return=failed_rows_return(root))
+        return replace(graph, skips_own_rows=bool(skips), failed_rows_return=failed_rows_return(root, skips))
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
         root = self._with_submitted_sources(graph)

@@ -18,7 +18,7 @@ from jobrunner.data.formats.outputs import DataSink
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Derivation
-from jobrunner.dataset.nodes import SkipExistingNode, provenance_of, reads_of
+from jobrunner.dataset.nodes import SkipExistingNode, output_of, provenance_of, reads_of
 from jobrunner.dataset.plan import (
     InputRole,
     Node,
@@ -197,15 +197,17 @@ def refuse_lost_rows(output: Node, skip: Node, sink: DataSink, mode: str) -> Non
         )
 
 
-def failed_rows_return(root: Node) -> bool:
+def failed_rows_return(root: Node, skips: Sequence[Node]) -> bool:
     """Return whether the next run of a load tries all failed records again."""
     if any(read.incremental for read in reads_of(root)):
         return False
 
-    # A group, an unmatched row or a check gives its result even without the failed records, and that result is final.
+    # A new row that fails leaves its key out of the table. But if other records fail, a group, an unmatched row or a
+    # check still gives its result, which is final.
+    new_rows = downstream(output_of(root), skips.__contains__)
     final_roles = (InputRole.GROUPED, InputRole.MISSED, InputRole.CHECKED)
-    incomplete = downstream(root, lambda node: node.drops_failed_records)
-    edges = (edge for node in incomplete for edge in edges_of(node))
+    incomplete = downstream(root, lambda node: node.drops_failed_records and node not in new_rows)
+    edges = (edge for node in incomplete for edge in edges_of(node) if edge.source not in new_rows)
     return not any(edge.source in incomplete and edge.use.role in final_roles for edge in edges)
 
 

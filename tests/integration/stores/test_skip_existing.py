@@ -175,8 +175,11 @@ def test_series_of_failures_only_warns_if_the_rows_return(tmp_path: Path, caplog
     def run(*, skipped: str = "done", incremental: bool = False, rate: float = 1) -> jr.JobResult:
         todo = jr.read_csv(tmp_path / "in.csv", incremental=incremental).skip_existing(tmp_path / skipped, on="id")
         labels = todo.map(partial(label, (0, 1, 2)), on_error="keep")
+        checks = {"negative": labels.filter(jr.col("id") < 0)}
         settings = {"input.consecutive_failures_max": 2}
-        return labels.write_delta(tmp_path / "done", mode="append", max_error_rate=rate, settings=settings, inline=True)
+        return labels.write_delta(
+            tmp_path / "done", mode="append", max_error_rate=rate, checks=checks, settings=settings, inline=True
+        )
 
     for change in ({"skipped": "other"}, {"incremental": True}, {"rate": 0.9}):
         with pytest.raises(jr.TaskError, match="2 records in a row"):
