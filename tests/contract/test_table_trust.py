@@ -11,8 +11,9 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.submission.leftovers import clean_up_leftovers
+from jobrunner.commit.lakehouse.directory import STAGING
 from jobrunner.commit.lakehouse.maintenance import TableLocation
-from jobrunner.commit.lakehouse.protocol import COMMITS, STAGING
+from jobrunner.commit.lakehouse.protocol import COMMITS
 from jobrunner.data.formats.lakehouse.table import ADDRESS_FILE, TableAddress
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number

@@ -61,7 +61,7 @@ def test_repeat_on_a_new_cluster_finishes_an_interrupted_commit() -> None:
     report = json.loads(done.stdout)["report"]
     assert (report["outcome"], report["rows_inserted"], report["table_version"]) == ("already committed", 2, 0)
     assert "already committed" in done.stderr and "recover" not in done.stderr and "other code" not in done.stderr
-    assert loaded() == ["milk", "tea"] and not Path("table/_jobrunner/table/staging").exists()
+    assert loaded() == ["milk", "tea"] and not list(Path("table/_jobrunner/table/staging").iterdir())
     assert "other parameters" in command("run", *LOAD, "--inline", "--param", "a=b", status=2).stderr
 
 

@@ -383,7 +383,7 @@ def test_inline_job_deletes_empty_staging_directories(lake: Lake) -> None:
     (staging / job_id_from_number(1) / "attempts").mkdir(parents=True)
     job = jr.Job(map=lambda row: [row], output_format=lake.format(mode="append"))
     job.run(items=LATER, output=lake.name, inline=True)
-    assert not staging.exists()
+    assert not list(staging.iterdir())
 
 
 @pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
