@@ -20,6 +20,8 @@ Workers import your script, so put its side effects under `if __name__ == "__mai
 
 import importlib
 
+from jobrunner.support import window_hook as _window_hook
+
 # Avoids the slow import of `typing`, which the CLI would pay twice when it re-executes itself.
 TYPE_CHECKING = False
 
@@ -34,11 +36,15 @@ if TYPE_CHECKING:
     from jobrunner.commit.lakehouse.compaction import CompactionReport, compact
     from jobrunner.commit.open_output import open_output
     from jobrunner.commit.reader import Output
+    from jobrunner.connectors.avro.format import Avro
+    from jobrunner.connectors.database.format import Database
+    from jobrunner.connectors.delta.format import Delta
+    from jobrunner.connectors.iceberg.format import Iceberg
+    from jobrunner.connectors.orc.format import Orc
+    from jobrunner.connectors.sequence_file import SequenceFile
+    from jobrunner.connectors.warc.format import Warc
     from jobrunner.data.formats.binary.fixed_length import Records
-    from jobrunner.data.formats.binary.sequence import SequenceFile
-    from jobrunner.data.formats.binary.warc import Warc
     from jobrunner.data.formats.binary.whole_files import File, Files
-    from jobrunner.data.formats.database.format import Database
     from jobrunner.data.formats.inputs import (
         ByteRange,
         FileInputFormat,
@@ -47,12 +53,8 @@ if TYPE_CHECKING:
         ReadContext,
         RecordReader,
     )
-    from jobrunner.data.formats.lakehouse.delta import Delta
-    from jobrunner.data.formats.lakehouse.iceberg import Iceberg
     from jobrunner.data.formats.outputs import OutputFormat, RecordWriter, RowWriter
     from jobrunner.data.formats.tabular.arrow_ipc import Arrow
-    from jobrunner.data.formats.tabular.avro import Avro
-    from jobrunner.data.formats.tabular.orc import Orc
     from jobrunner.data.formats.tabular.parquet import Parquet
     from jobrunner.data.formats.textual.csv import Csv
     from jobrunner.data.formats.textual.jsonl import JsonLines
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
     from jobrunner.dataset.expressions.tree import (
         Expression,
+        WindowFunction,
         coalesce,
         col,
         concat_list,
@@ -175,22 +178,22 @@ _NAMES_BY_MODULE = {
     ),
     "jobrunner.engine.functions.total_order": ("TotalOrder",),
     "jobrunner.data.formats.tabular.arrow_ipc": ("Arrow",),
-    "jobrunner.data.formats.tabular.avro": ("Avro",),
+    "jobrunner.connectors.avro.format": ("Avro",),
     "jobrunner.data.formats.textual.csv": ("Csv",),
     "jobrunner.data.formats.binary.fixed_length": ("Records",),
-    "jobrunner.data.formats.database.format": ("Database",),
+    "jobrunner.connectors.database.format": ("Database",),
     "jobrunner.data.formats.inputs": (
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),
     "jobrunner.data.formats.textual.jsonl": ("JsonLines",),
-    "jobrunner.data.formats.lakehouse.delta": ("Delta",),
-    "jobrunner.data.formats.lakehouse.iceberg": ("Iceberg",),
-    "jobrunner.data.formats.tabular.orc": ("Orc",),
+    "jobrunner.connectors.delta.format": ("Delta",),
+    "jobrunner.connectors.iceberg.format": ("Iceberg",),
+    "jobrunner.connectors.orc.format": ("Orc",),
     "jobrunner.data.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
     "jobrunner.data.formats.tabular.parquet": ("Parquet",),
-    "jobrunner.data.formats.binary.sequence": ("SequenceFile",),
+    "jobrunner.connectors.sequence_file": ("SequenceFile",),
     "jobrunner.data.formats.textual.text": ("Text",),
-    "jobrunner.data.formats.binary.warc": ("Warc",),
+    "jobrunner.connectors.warc.format": ("Warc",),
     "jobrunner.data.formats.binary.whole_files": ("File", "Files"),
     "jobrunner.engine.functions.context": ("counter", "named_output", "param"),
     "jobrunner.engine.functions.task_context": ("task",),
@@ -215,3 +218,12 @@ if not TYPE_CHECKING:
 
 def __dir__() -> list[str]:
     return [*__all__, "__version__"]
+
+
+def _window_function(reducer_class: type, field: object) -> "WindowFunction":
+    expressions = importlib.import_module(_MODULE_BY_NAME["col"])
+    function: WindowFunction = expressions.reducer_function(reducer_class, field)
+    return function
+
+
+_window_hook.function_for = _window_function

@@ -27,6 +27,7 @@ _BEFORE_THREADS = ("test_committer_failpoints.py", "test_reuse.py")
 # These fork it too, in another process.
 _WORKER = Path(__file__).parent / "integration" / "worker"
 
+_STORES = Path(__file__).parent / "integration" / "stores"
 # Each job in integration/stores would import some of these. None starts a thread or reads credentials on import.
 _STORE_LIBRARIES = (
     "azure.identity.aio",
@@ -187,7 +188,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Any:
         return (yield)
     from tests.support.preloading.client import forked_starts
 
-    with forked_starts(_STORE_LIBRARIES if item.path.parent.name == "stores" else ()):
+    with forked_starts(_STORE_LIBRARIES if item.path.is_relative_to(_STORES) else ()):
         return (yield)
 
 

@@ -8,12 +8,11 @@ from jobrunner.commit import reader
 from jobrunner.commit.bad_records import KeptRecords
 from jobrunner.commit.reader import NoOutput, Output, manifest_of
 from jobrunner.commit.registry import TABLE
-from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import resolve_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions, current_storage
-from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.data.storage.urls import is_database_url, is_local, shown_url
 from jobrunner.protocol.default_options import configured_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError

@@ -4,8 +4,7 @@ from importlib import import_module
 
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.committer import DirectoryCommitter
-from jobrunner.data.formats.database.address import is_database_url
-from jobrunner.data.storage.urls import refuse_password
+from jobrunner.data.storage.urls import is_database_url, refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
 
@@ -20,12 +19,12 @@ DATABASE = "database"
 
 # The module and class of each committer that is imported on demand. Local outputs need none of them.
 _ON_DEMAND = {
-    "rename": ("directory.hdfs_committer", "RenameCommitter"),  # For HDFS.
-    "multipart": ("object_store.committer", "ObjectStoreCommitter"),  # For S3.
-    "move": ("object_store.committer", "ObjectStoreCommitter"),  # For GCS.
-    "manifest": ("object_store.committer", "ManifestCommitter"),  # For any object store.
-    TABLE: ("lakehouse.committer", "LakehouseCommitter"),
-    DATABASE: ("database.committer", "DatabaseCommitter"),
+    "rename": ("jobrunner.commit.directory.hdfs_committer", "RenameCommitter"),  # For HDFS.
+    "multipart": ("jobrunner.commit.object_store.committer", "ObjectStoreCommitter"),  # For S3.
+    "move": ("jobrunner.commit.object_store.committer", "ObjectStoreCommitter"),  # For GCS.
+    "manifest": ("jobrunner.commit.object_store.committer", "ManifestCommitter"),  # For any object store.
+    TABLE: ("jobrunner.commit.lakehouse.committer", "LakehouseCommitter"),
+    DATABASE: ("jobrunner.connectors.database.commit.committer", "DatabaseCommitter"),
 }
 
 
@@ -36,7 +35,7 @@ def committer_named(name: str) -> type[OutputCommitter]:
     if name not in _ON_DEMAND:
         raise SpecError(f"the setting output.commit must be one of auto, {', '.join(BUILT_IN)}, not {name!r}")
     module, class_name = _ON_DEMAND[name]
-    committer: type[OutputCommitter] = getattr(import_module(f"jobrunner.commit.{module}"), class_name)
+    committer: type[OutputCommitter] = getattr(import_module(module), class_name)
     return committer
 
 

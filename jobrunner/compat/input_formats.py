@@ -23,7 +23,7 @@ from jobrunner.compat.lines import (
     strip_newlines,
     with_newlines,
 )
-from jobrunner.data.formats.binary.sequence import SequenceFile, read_header
+from jobrunner.connectors.sequence_file import SequenceFile, read_header
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_content
 from jobrunner.data.formats.inputs import (
     ByteRange,

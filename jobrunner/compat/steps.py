@@ -17,7 +17,7 @@ from jobrunner.compat.lines import INTERNAL_FIELDS, FieldSplit
 from jobrunner.compat.properties import Properties
 from jobrunner.compat.tasks import CombinerFilter, OutputSink, Pipeline, ShuffleSink, next_step
 from jobrunner.compat.workspace import Filter, TaskSetup
-from jobrunner.data.formats.binary.sequence import CODECS, SequenceFile
+from jobrunner.connectors.sequence_file import CODECS, SequenceFile
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.storage.filesystem import open_input, storage_errors
 from jobrunner.engine.graph.builder import GraphBuilder

@@ -1,6 +1,6 @@
 """Reading and writing data.
 
-    formats/   bytes to records and back: text, CSV, JSON, Parquet, Delta, Iceberg, databases
+    formats/   bytes to records and back: text, CSV, JSON, Parquet, and the interfaces of connectors
     columns/   the type rules, and the conversion of Python values to Arrow
     storage/   raw bytes: local files, object stores and HDFS; listing and compression
 

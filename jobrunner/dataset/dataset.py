@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, Ty
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input, Job
-from jobrunner.data.formats.database.format import Database
-from jobrunner.data.formats.lakehouse.delta import Delta
-from jobrunner.data.formats.lakehouse.iceberg import Iceberg
+from jobrunner.connectors.database.format import Database
+from jobrunner.connectors.delta.format import Delta
+from jobrunner.connectors.iceberg.format import Iceberg
 from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from jobrunner.client.remote.handle import JobResult
-    from jobrunner.data.formats.database.writing.parts import Mode as DatabaseMode
+    from jobrunner.connectors.database.writing.parts import Mode as DatabaseMode
 
 T = TypeVar("T", covariant=True)
 U = TypeVar("U")

@@ -11,15 +11,15 @@ from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.lakehouse.discovery import find_table
 from jobrunner.commit.reader import NoOutput, Output, manifest_of, open_output
+from jobrunner.connectors.database.address import parse_address
 from jobrunner.data.columns.rows import decode_arrow_schema
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.data.formats.database.address import is_database_url, parse_address
 from jobrunner.data.formats.detection import is_zip
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
-from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url
+from jobrunner.data.storage.urls import compression_of, is_database_url, is_local, local_path, shown_url
 from jobrunner.dataset.display import shown_column
 from jobrunner.dataset.scans.factory import open_scan
 from jobrunner.dataset.scans.interface import local_context

@@ -5,11 +5,11 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from jobrunner.client.job import Input
+from jobrunner.connectors.database.format import Database
+from jobrunner.connectors.delta.format import Delta
+from jobrunner.connectors.iceberg.format import Iceberg
 from jobrunner.data.formats.binary.whole_files import File, Files
-from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.lakehouse.delta import Delta
-from jobrunner.data.formats.lakehouse.iceberg import Iceberg
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.schemas import SchemaLike, declared_schema
@@ -345,7 +345,7 @@ def read_database(
     if hasattr(url, "cursor") and not isinstance(url, type):
         raise SpecError("read_database() needs a function that connects, not a connection, which tasks cannot share")
     if callable(url):
-        from jobrunner.data.formats.database.driver import DriverQuery  # Lazy, because it imports pyarrow.
+        from jobrunner.connectors.database.driver import DriverQuery  # Lazy, because it imports pyarrow.
 
         source = DriverQuery(
             connect=url,

@@ -1,8 +1,8 @@
 """The properties of the commit protocol, for the committers of files and databases, on every kind of storage.
 
 What is particular to one committer is tested in tests/unit/commit. Tables have their own properties, because jobs add
-to them: see tests/integration/stores/test_table_commits.py. Faults inside the steps of a database's committer are
-in test_database_commits.py beside it.
+to them: see tests/integration/stores/connectors/test_table_commits.py. Faults inside the steps of a database's
+committer are in test_database_commits.py beside it.
 """
 
 import contextlib

@@ -46,7 +46,7 @@ CALLS = [
     ("gcsfs:GCSFileSystem.call", 4, ["json"]),
     ("fsspec.implementations.webhdfs:WebHDFS._call", 2, ["method", "path", "destination"]),
     ("fsspec.implementations.arrow:HadoopFileSystem._strip_protocol", 1, []),
-    # data.formats.lakehouse.iceberg_catalog and iceberg_trust
+    # connectors.iceberg.catalog and trust
     ("pyiceberg.table:Transaction._apply", 2, []),
     ("pyiceberg.catalog:Catalog._load_file_io", 1, ["properties", "location"]),
     # cluster.ray.head

@@ -17,7 +17,7 @@ import jobrunner as jr
 from jobrunner import col
 from jobrunner.dataset.planning.compiler import compile_plan
 from jobrunner.support.errors import JobrunnerError
-from tests.contract.test_table_reading import append, column, delta_by_hand
+from tests.contract.connectors.test_table_reading import append, column, delta_by_hand
 from tests.support.formats.scans import POOLS, check_random_filters, job_rows, random_table, scan_of, table_of
 from tests.support.formats.tables import KINDS, Lake
 

@@ -3,6 +3,7 @@
 import ast
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections import Counter
@@ -80,8 +81,34 @@ def test_packages_explain_themselves_and_import_nothing(modules: Modules) -> Non
         if len(package.parts) == 1:
             start = re.search(r"\nMay use: .*\nStart reading at `(.*?)`", ast.get_docstring(root) or "")
             assert start and f"{package}/{start[1]}" in modules, name
-        if package.name not in ("cli", "testing"):  # The entry point, and lazy exports.
+        if package.name not in ("cli", "connectors", "testing"):  # The entry point, and public names.
             assert len(root.body) == 1, name
+
+
+def test_only_registries_name_connectors(modules: Modules) -> None:
+    """import-linter does not see a module that is imported by its name."""
+    outside_runner = ("__init__.py", "cli/", "compat/", "connectors/", "dataset/", "testing/")
+    named = set()
+    for name, nodes in modules.items():
+        texts = (node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
+        if not name.startswith(outside_runner):
+            named |= {
+                (name, text.split(".")[1]) for text in texts if re.match(r"jobrunner\.(connectors|dataset)", text)
+            }
+    assert named == {("commit/registry.py", "connectors"), ("data/formats/registry.py", "connectors")}
+
+
+@pytest.mark.long
+def test_runner_counts_words_without_datasets_and_connectors(tmp_path: Path) -> None:
+    omitted = shutil.ignore_patterns("compat", "connectors", "dataset")
+    shutil.copytree(ROOT / "jobrunner", tmp_path / "jobrunner", ignore=omitted)
+    (tmp_path / "in.txt").write_text("a b a\n")
+
+    command = [sys.executable, "-m", "jobrunner", "run", ROOT / "examples/wordcount.py", "in.txt", "--output", "out"]
+    subprocess.run(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(tmp_path)}, check=True)
+
+    lines = [line for part in (tmp_path / "out").glob("part-*") for line in part.read_text().splitlines()]
+    assert sorted(lines) == ["a\t2", "b\t1"]
 
 
 def test_unit_tests_mirror_the_packages() -> None:

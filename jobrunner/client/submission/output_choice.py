@@ -4,9 +4,9 @@ import msgspec
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.registry import choose_committer, committer_named
-from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import require_extras
+from jobrunner.data.storage.urls import is_database_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.values import MAIN_OUTPUT

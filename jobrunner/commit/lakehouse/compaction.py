@@ -30,7 +30,8 @@ from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import contains_type
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.parquet_tables import ParquetTableSink
-from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan
+from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan
+from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, schema_mismatch
 from jobrunner.data.formats.lakehouse.table import (
     DataFile,

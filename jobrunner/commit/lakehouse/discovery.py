@@ -10,9 +10,8 @@ from collections.abc import Iterable
 from jobrunner.commit.lakehouse.directory import STAGING, TableDirectory, open_directory
 from jobrunner.commit.lakehouse.protocol import read_json
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, planned_snapshot, stored_address
-from jobrunner.data.formats.lakehouse.iceberg import Iceberg, is_identifier
-from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
-from jobrunner.data.formats.registry import TABLES
+from jobrunner.data.formats.lakehouse.table import TableAddress, is_identifier, table_errors
+from jobrunner.data.formats.registry import CATALOG_TABLE, TABLES, resolve_format
 from jobrunner.data.storage.filesystem import exists, is_directory
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.support.errors import SpecError
@@ -26,7 +25,7 @@ def find_table(url: str) -> TableAddress | None:
     """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
     if _names_catalog_entry(url):
         with contextlib.suppress(SpecError):
-            address = Iceberg().open_sink().address(url)
+            address = _catalog_format().open_sink().address(url)
             with table_errors("read", address):
                 return address if open_table(address).load() else None
         return None
@@ -65,7 +64,7 @@ def submitted_address(directory: TableDirectory, job: JobId) -> TableAddress | N
 def location_of(url: str, format: LakehouseFormat | None = None) -> str:
     """Resolve a path or an identifier to the table's directory. With `format`, the table need not exist yet."""
     if format is None and _names_catalog_entry(url):
-        format = Iceberg()
+        format = _catalog_format()
     if format is None or not (format.open_sink().has_catalog and is_identifier(url)):
         return canonical_url(url)
 
@@ -73,6 +72,11 @@ def location_of(url: str, format: LakehouseFormat | None = None) -> str:
     with table_errors("read", address):
         snapshot = planned_snapshot(address)
         return snapshot.location if snapshot else open_table(address).new_location()
+
+
+def _catalog_format() -> LakehouseFormat:
+    format: LakehouseFormat = resolve_format("format", CATALOG_TABLE, LakehouseFormat)
+    return format
 
 
 def _names_catalog_entry(url: str) -> bool:

@@ -21,7 +21,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.scan import ScanFile
+    from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 
 _Deletions = tuple[bytes, tuple[str, ...]]  # A file's deletion vector and position deletes.
 

@@ -22,7 +22,7 @@ from jobrunner.support.settings.structs import OutputSection
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
-    from jobrunner.data.formats.lakehouse.scan import ScanFile
+    from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 
 _EMPTY_MANIFEST = Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")
 

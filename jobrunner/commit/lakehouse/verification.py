@@ -16,7 +16,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.scan import ScanFile
+    from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 
 
 def verify_table(url: str) -> VerifyReport:

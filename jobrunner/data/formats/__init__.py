@@ -7,10 +7,9 @@ options            the checks of options that formats share, and the internal op
 schemas            the option `schema`; `column_options`, `projection` and `merge_rule` implement other shared options
 registry           formats by name, and their descriptions in plans and manifests
 textual/           text, CSV and JSON Lines
-tabular/           Parquet, Arrow IPC, Avro and ORC
-binary/            fixed-length records, SequenceFiles, web archives and whole files
-lakehouse/         Delta Lake and Iceberg tables
-database/          PostgreSQL and SQLite tables
+tabular/           Parquet and Arrow IPC
+binary/            fixed-length records and whole files
+lakehouse/         what all tables with versions share
 values/            conversion between Python values and Arrow columns
 detection          detection of a file's compression and encoding
 markers            sync markers, the split boundaries of binary files

@@ -1,4 +1,4 @@
-"""Modules that import pyarrow, numpy or an extra, loaded on first use.
+"""Modules that import pyarrow or numpy, loaded on first use.
 
 A format's class shares a module with its reader and writer. Submitters construct that class and must not import
 pyarrow, so format modules take these names from here.
@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING
 from jobrunner.support.system.imports import LazyModule, pa, pc
 
 __all__ = [
-    "arrow", "arrow_types", "column_texts", "compression", "conversion", "fastavro", "inference", "json_columns",
+    "arrow", "arrow_types", "column_texts", "compression", "conversion", "inference", "json_columns",
     "known_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "table_schemas", "value_batches",
     "value_texts", "value_types",
 ]  # fmt: skip
 
 
 if TYPE_CHECKING:
-    import fastavro
     import numpy as np
     import pyarrow.csv as pa_csv
     import pyarrow.parquet as pq
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
     from jobrunner.data.formats.values import types as value_types
     from jobrunner.data.storage import compression
 else:
-    fastavro = LazyModule("fastavro")
     np = LazyModule("numpy")
     pa_csv = LazyModule("pyarrow.csv")
     pq = LazyModule("pyarrow.parquet")

@@ -5,7 +5,7 @@
     installed        entry point name     pickled in the code bundle  by name and options
     any other        none                 pickled in the code bundle  from its `format` argument
 
-A format's module is imported only when the format is used.
+A format's module is imported only when the format is used. That is how the runner reaches the connectors.
 """
 
 import importlib
@@ -39,24 +39,25 @@ BUILT_IN = {
     "jsonl": "jobrunner.data.formats.textual.jsonl:JsonLines",
     "parquet": "jobrunner.data.formats.tabular.parquet:Parquet",
     "arrow": "jobrunner.data.formats.tabular.arrow_ipc:Arrow",
-    "avro": "jobrunner.data.formats.tabular.avro:Avro",
-    "orc": "jobrunner.data.formats.tabular.orc:Orc",
-    "warc": "jobrunner.data.formats.binary.warc:Warc",
+    "avro": "jobrunner.connectors.avro.format:Avro",
+    "orc": "jobrunner.connectors.orc.format:Orc",
+    "warc": "jobrunner.connectors.warc.format:Warc",
     "lines": "jobrunner.data.formats.textual.text:Lines",
     "hadoop": "jobrunner.data.formats.textual.text:HadoopText",
     "records": "jobrunner.data.formats.binary.fixed_length:Records",
-    "sequence": "jobrunner.data.formats.binary.sequence:SequenceFile",
+    "sequence": "jobrunner.connectors.sequence_file:SequenceFile",
     "files": "jobrunner.data.formats.binary.whole_files:Files",
-    "delta": "jobrunner.data.formats.lakehouse.delta:Delta",
-    "iceberg": "jobrunner.data.formats.lakehouse.iceberg:Iceberg",
-    "database": "jobrunner.data.formats.database.format:Database",
+    "delta": "jobrunner.connectors.delta.format:Delta",
+    "iceberg": "jobrunner.connectors.iceberg.format:Iceberg",
+    "database": "jobrunner.connectors.database.format:Database",
 }
 # In a plan, these classes replace the user's output format. Their field `target` describes the table.
 _TABLE_OUTPUTS = {
     "table": "jobrunner.data.formats.lakehouse.output:LakehouseOutput",
-    "database": "jobrunner.data.formats.database.output:DatabaseOutput",
+    "database": "jobrunner.connectors.database.output:DatabaseOutput",
 }
 TABLES = ("delta", "iceberg")
+CATALOG_TABLE = "iceberg"  # The format of a table that is given only by its identifier.
 ENTRY_POINT_GROUP = "jobrunner.formats"
 ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 

@@ -21,6 +21,9 @@ _HADOOP_PREFIXES = ("hdfs:/", "viewfs:/")
 _SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
 
+# SQLAlchemy's URLs also name a driver, as in postgresql+psycopg2://.
+DATABASE_URL = re.compile(r"(?P<scheme>postgres(?:ql)?|sqlite)(?:\+\w+)?://(?P<rest>[^\0]*)", re.IGNORECASE)
+
 # hdfs:/dir refers to the default cluster in Hadoop's configuration.
 _HADOOP_SCHEMES = ("hdfs", "viewfs")
 
@@ -81,6 +84,10 @@ def _path_of_file_url(text: str, slashes: str, rest: str, subject: str) -> str:
             f"an escape, as in a browser; write the path alone, as /{unquote(rest)} or /{rest}"
         )
     return f"/{rest}"
+
+
+def is_database_url(text: str) -> bool:
+    return bool(DATABASE_URL.fullmatch(text))
 
 
 def is_local(url: str) -> bool:

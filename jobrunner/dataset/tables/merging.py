@@ -42,7 +42,8 @@ from jobrunner.data.formats.lakehouse.merging import (
     ordered_bytes,
     union_of_ranges,
 )
-from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan, without_rows
+from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, without_rows
+from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.tabular.value_ranges import bounds_of

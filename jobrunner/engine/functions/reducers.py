@@ -30,15 +30,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from jobrunner.support import window_hook
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import SpecError, TaskError
-from jobrunner.support.system.imports import LazyModule
 
-# Only `over` needs this module of a higher layer, and only a program that builds a dataset calls that method.
 if TYPE_CHECKING:
     from jobrunner.dataset.expressions import tree
-else:
-    tree = LazyModule("jobrunner.dataset.expressions.tree")
 
 _NAN = float("nan")
 _TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
@@ -154,7 +151,7 @@ class WindowReducer(FieldReducer, frozen=True):
             >>> rows.select(x=jr.Sum("n").over("user")).to_arrow().to_pydict()
             {'x': [10, 10, 7]}
         """
-        function = tree.reducer_function(type(self), self.field)
+        function = window_hook.function_for(type(self), self.field)
         return function.over(partition_by, order_by=order_by, descending=descending)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
-from jobrunner.data.formats.binary.sequence import read_header
+from jobrunner.connectors.sequence_file import read_header
 
 DATA = Path(__file__).parents[2] / "data"
 

@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.data.formats.database.writing import postgresql_values
-from jobrunner.data.formats.database.writing.parts import TargetColumn
+from jobrunner.connectors.database.writing import postgresql_values
+from jobrunner.connectors.database.writing.parts import TargetColumn
 from jobrunner.data.formats.textual import csv_schema
 from jobrunner.data.formats.values.text_types import parse_texts
 from tests.support.formats.scans import scan_of, table_of

@@ -26,7 +26,7 @@ from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.support.errors import CommitRefused, SpecError, TaskError
 from jobrunner.support.failpoints import NAMES
 from jobrunner.support.settings.structs import Settings
-from tests.integration.stores.test_table_jobs import SMALL, finish, start
+from tests.integration.stores.connectors.test_table_jobs import SMALL, finish, start
 from tests.support.formats.tables import KINDS, Lake, Process, TableWrite
 
 PUBLISH = [name for name in NAMES if name.startswith("table.publish.")]

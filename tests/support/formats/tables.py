@@ -37,7 +37,7 @@ Row = dict[str, Any]
 # A fork of the test process could not use deltalake. Those of a fork server can, and need not import it.
 _PROCESSES = multiprocessing.get_context("forkserver")
 _PROCESSES.set_forkserver_preload([
-    __name__, "jobrunner.data.formats.lakehouse.delta_log", "jobrunner.data.formats.lakehouse.iceberg_catalog",
+    __name__, "jobrunner.connectors.delta.log", "jobrunner.connectors.iceberg.catalog",
     "jobrunner.data.formats.lakehouse.writer", "pyiceberg.catalog.rest", "pyiceberg.catalog.sql", "s3fs",
 ])  # fmt: skip
 

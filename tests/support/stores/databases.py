@@ -13,10 +13,10 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.commit.committer import OutputRequest
-from jobrunner.commit.database.committer import DatabaseCommitter
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.recovery import OutputLocation
-from jobrunner.data.formats.database.format import Database
+from jobrunner.connectors.database.commit.committer import DatabaseCommitter
+from jobrunner.connectors.database.format import Database
 from jobrunner.data.formats.outputs import writing_rows
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.settings.structs import OutputSection

@@ -1,1 +1,1 @@
-"""Binary formats without columns: `fixed_length`, `sequence`, `warc` (with `http_bodies`) and `whole_files`."""
+"""Binary formats without columns: `fixed_length` and `whole_files`."""

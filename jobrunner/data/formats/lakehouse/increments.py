@@ -22,7 +22,8 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import OnChanged, TablePosition
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan
+    from jobrunner.data.formats.lakehouse.scan import SnapshotScan
+    from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 
 logger = logging.getLogger(__name__)
 

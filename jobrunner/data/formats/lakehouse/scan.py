@@ -5,7 +5,6 @@ A split contains all metadata of its files, so tasks never load the table, and a
 
 from __future__ import annotations
 
-import builtins
 import io
 import json
 import zlib
@@ -25,6 +24,7 @@ from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, te
 from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
 from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, with_fields
 from jobrunner.data.formats.inputs import InputSplit, ReadContext
+from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, map_fields
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
@@ -52,30 +52,6 @@ _BATCH_ROWS = 1 << 17
 
 # The cost of opening a file, which limits the number of small files in a split.
 _OPENING_COST_BYTES = 1 << 16
-
-
-class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A data file, with the partition values and deletions that the table's metadata records for it."""
-
-    url: str
-    bytes: int
-    records: int  # The number of rows, including deleted rows, or 0 if the table does not record it.
-    constants: dict[str, Any] = {}  # Delta's partition values by column, with dates and times as integers.
-    deletion_vector: builtins.bytes = b""  # A compressed bitmap of deleted rows. It supersedes `position_deletes`.
-    defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
-    position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
-    listed_as: str = ""  # This file's path as it appears in the `position_deletes` files.
-    groups: tuple[int, ...] | None = None  # The row groups that remain after a filter. `bytes` is then their size.
-    whole_bytes: int = 0  # The size of the whole file, if `groups` is set.
-
-    @property
-    def stored(self) -> InputFile:
-        return InputFile(self.url, self.whole_bytes or self.bytes, -1)  # The whole file, with an unknown mtime.
-
-    def may_share_partition(self, other: ScanFile) -> bool:
-        other_values = other.defaults | other.constants
-        own_values = self.defaults | self.constants
-        return all(repr(other_values.get(name, value)) == repr(value) for name, value in own_values.items())
 
 
 class SnapshotScan(msgspec.Struct, frozen=True):

@@ -18,7 +18,7 @@ from jobrunner.data.formats.inputs import (
     planning_of,
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
-from jobrunner.data.formats.lakehouse.scan import ScanFile
+from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
 from jobrunner.data.formats.scans import (
     CONSTANT_BYTES,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -24,7 +25,8 @@ from jobrunner.support.spec.plan_values import TablePosition
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan
+    from jobrunner.data.formats.lakehouse.scan import SnapshotScan
+    from jobrunner.data.formats.lakehouse.scan_file import ScanFile
     from jobrunner.data.formats.tabular.value_ranges import ValueRange
 
 REWRITE_FIX = 'first read the whole table and write it back with mode="overwrite"'
@@ -86,6 +88,11 @@ class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
             return ""
         _, _, rest = uri.partition(":///")
         return rest.partition("?")[0]
+
+
+def is_identifier(text: str) -> bool:
+    """Return whether the text can name a table in a catalog, as "shop.sales" does."""
+    return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)+", text))
 
 
 @cache

@@ -3,6 +3,5 @@
 columnar, tables    the base classes for reading and for writing
 parquet             with `parquet_types` and `parquet_calendar`
 arrow_ipc           Arrow's own file format
-avro, orc           with `avro_writer` and `orc_footer`
 calendars           dates in Java's legacy calendar
 """

@@ -30,3 +30,13 @@ def from_julian(ticks: Any, *, per_day: int = 1) -> Any:
     year = (4 * (days - _JULIAN_MARCH_0) + 3) // 1_461
     # The calendars agree in the third century, and drift apart by a day in each century year not divisible by 400.
     return ticks + (days < _GREGORIAN_START) * (2 - year // 100 + year // 400) * per_day
+
+
+def widen_if_before_1900(bound: int | None, *, units_per_day: int, sign: int) -> int | None:
+    """Widen a bound before 1900, which may be in a different calendar from the values that are read."""
+    start_of_1900 = ZONE_RULES_START_US // DAY_US * units_per_day
+    if bound is None or bound >= start_of_1900:
+        return bound
+    if sign < 0:
+        return None
+    return start_of_1900

@@ -1,0 +1,276 @@
+"""Any database with a Python driver as input: `read_database(connect, ...)`.
+
+`connect` returns a connection of the DB-API (PEP 249), which ADBC implements too. Nothing is known about the dialect,
+so names go into standard SQL as the user has written them, and neither columns nor filters are pushed down.
+"""
+
+import importlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Protocol
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.connectors.database.format import check_sql_options
+from jobrunner.connectors.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
+from jobrunner.data.columns.conversion import conform_batch
+from jobrunner.data.columns.types import ColumnTypeError
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.options import normalize_column_names
+from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, StorageFailed
+from jobrunner.support.spec.plan_values import InputFile
+
+_FIRST_BATCH_ROWS = 16
+_BATCH_ROWS_MAX = 8_192
+_MESSAGE_CHARS_MAX = 400
+_NUMERIC = pa.decimal128(38, 9)
+_EPOCH = datetime(1970, 1, 1)
+_SECOND = timedelta(seconds=1)
+
+DriverRow = Sequence[object] | Mapping[str, object]
+
+
+class DriverCursor(Protocol):
+    @property
+    def description(self) -> Sequence[Sequence[object]] | None: ...
+    def execute(self, statement: str, /) -> object: ...
+    def fetchmany(self, size: int, /) -> Sequence[DriverRow]: ...
+    def close(self) -> object: ...
+
+
+class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
+    """A table or query behind a function that connects. For its options, see `read_database`."""
+
+    connect: Callable[[], object]
+    table: str | None
+    query: str | None
+    partition_on: str | None
+    columns: tuple[str, ...]
+    schema: pa.Schema | None
+    required_columns: tuple[str, ...] = ()  # The columns that the dataset was planned to read.
+
+    def __post_init__(self) -> None:
+        if (self.table is None) == (self.query is None):
+            raise SpecError("read_database() needs either table= or query=")
+        check_sql_options(self, "table", "query", "partition_on")
+        normalize_column_names(self, "columns")
+
+    @property
+    def name(self) -> str:
+        return "the query" if self.table is None else f"table {self.table}"
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        """Check the statement without reading a row. Return the declared schema, or else the cursor's if it has one."""
+        with self._executed(self._select("1 = 0"), error_class=SpecError) as cursor:
+            if problem := self._column_problem(cursor):
+                raise SpecError(f"input: {problem}")
+            if self.schema is None and (reader := _arrow_reader(cursor)) is not None:
+                return pa.schema(map(_with_decimals, reader.schema))
+        return self.schema
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        bounds = self._bounds(self.partition_on) if self.partition_on else None
+        conditions = range_conditions(f"({self.partition_on})", bounds, context.tasks)
+        for number, condition in enumerate(conditions, 1):
+            name = self.name if len(conditions) == 1 else f"{self.name}, range {number} of {len(conditions)}"
+            yield InputSplit(name, self._select(condition).encode())
+
+    def with_columns(self, schema: pa.Schema) -> "DriverQuery":
+        return msgspec.structs.replace(self, required_columns=tuple(schema.names))
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch | dict[str, object]]:
+        # Drivers do not agree on which errors are transient, so the task is retried after any of them.
+        with self._executed(split.data.decode(), error_class=StorageFailed) as cursor:
+            if problem := self._column_problem(cursor):
+                raise BadInput(problem, url=split.name, offset=0)
+            try:
+                yield from self._records(cursor)
+            except ColumnTypeError as error:
+                message = f"{self.name} does not match schema=: {error}"
+                raise BadInput(message, url=split.name, offset=0) from None
+
+    def _records(self, cursor: DriverCursor) -> Iterator[pa.RecordBatch | dict[str, object]]:
+        if (reader := _arrow_reader(cursor)) is not None:
+            for batch in reader:
+                yield batch if self.schema is None else conform_batch(batch, self.schema)
+            return
+
+        for rows in _row_batches(cursor):
+            if self.schema is None:
+                yield from rows
+            else:
+                yield batch_of_rows(rows, self.schema)
+
+    def _select(self, condition: str, columns: Sequence[str] = ()) -> str:
+        selected = ", ".join(columns or self.columns) or "*"
+        if self.query is None:
+            return f"SELECT {selected} FROM {self.table} WHERE {condition}"
+
+        # A database may ignore the ORDER BY of a subquery.
+        statement = self.query.rstrip("; \t\r\n")
+        if selected == "*" and condition == ALWAYS:
+            # ADBC strips the statement and wraps it, so a trailing comment must be ended by more than a line break.
+            return f"{statement}\n/* jobrunner */"
+        # The line break ends any trailing comment. Oracle allows no AS before the alias.
+        return f"SELECT {selected} FROM ({statement}\n) jobrunner_source WHERE {condition}"
+
+    def _column_problem(self, cursor: DriverCursor) -> str:
+        """Return why the cursor's columns cannot be read, or "". A missing column would otherwise become None."""
+        names = _column_names(cursor)
+        for name in names:
+            if names.count(name) > 1:
+                return f"{self.name} has several columns named {name!r}; rename them with AS"
+        if self.schema is not None and set(names) != set(self.schema.names):
+            return (
+                f"{self.name} has the columns {names}, but schema= has {self.schema.names}; select them with columns="
+            )
+        for name in self.required_columns:
+            if name not in names:
+                return f"{self.name} no longer has the column {name!r}"
+        return ""
+
+    def _bounds(self, column: str) -> ColumnRange | None:
+        """Return the range of a column, or None if it is empty or unbounded. Raises SpecError."""
+        statement = self._select(ALWAYS, [f"MIN({column}) AS lowest", f"MAX({column}) AS highest"])
+        with self._executed(statement, error_class=SpecError) as cursor:
+            [[row]] = _row_batches(cursor)
+        low, high = row.values()
+
+        operand = f"({column})"
+        match low, high:
+            case None, None:
+                return None
+            case datetime() as first, datetime() as last:
+                epoch = _EPOCH if first.tzinfo is None else _EPOCH.replace(tzinfo=UTC)
+                start, end = (Decimal((time - epoch) // _SECOND) for time in (first, last))
+                return ColumnRange(operand, start, end, partial(_timestamp_literal, epoch), is_integral=True)
+            case date() as first_day, date() as last_day:
+                start, end = Decimal(first_day.toordinal()), Decimal(last_day.toordinal())
+                return ColumnRange(operand, start, end, _date_literal, is_integral=True)
+            case int() | float() | Decimal() as lowest, int() | float() | Decimal() as highest:
+                start, end = Decimal(lowest), Decimal(highest)
+                if not (start.is_finite() and end.is_finite()):
+                    return None
+                return ColumnRange(operand, start, end, str, is_integral=isinstance(lowest, int))
+
+        raise SpecError(
+            f"partition_on= must be numbers, dates or timestamps, but the driver returns {low!r:.50} to {high!r:.50} "
+            f"for {column}; choose another column, or convert it with CAST"
+        )
+
+    @contextmanager
+    def _executed(self, statement: str, *, error_class: type[JobrunnerError]) -> Iterator[DriverCursor]:
+        """Run a statement on a new connection. Driver errors, also those of the `with` block, become `error_class`."""
+        try:
+            with _streaming_cursor(self.connect()) as cursor:
+                cursor.execute(statement)
+                yield cursor
+        except (JobrunnerError, MemoryError):
+            raise
+        # Each driver has its own exception classes.
+        except Exception as error:
+            reason = shown_url(" ".join(str(error).split()))[:_MESSAGE_CHARS_MAX]
+            raise error_class(f"database: cannot read {self.name}: {type(error).__name__}: {reason}") from error
+
+    def open_source(self) -> DataSource:
+        return _DriverSource(self)
+
+
+class _DriverSource(DataSource):
+    has_unsized_work = True
+    pins_versions = False
+    format: DriverQuery
+
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        sql = self.format.table or self.format.query or ""
+        return Provenance(identity=tuple(urls), relations=((None, sql),))
+
+
+@contextmanager
+def _streaming_cursor(connection: object) -> Iterator[DriverCursor]:
+    """Yield a cursor that does not load the whole result into memory, as some drivers' do. Close the connection."""
+    if not (hasattr(connection, "cursor") and hasattr(connection, "close")):
+        found = type(connection).__name__
+        raise SpecError(f"read_database(): the function must return a DB-API or ADBC connection, not {found}")
+
+    with ExitStack() as stack:
+        stack.callback(_close_quietly, connection.close)
+        if hasattr(connection, "adbc_get_info") and connection.adbc_get_info().get("vendor_name") == "SQLite":
+            raise SpecError(
+                "ADBC's driver for SQLite guesses types, and may round values; use a URL such as sqlite:///shop.db"
+            )
+
+        driver, _, _ = type(connection).__module__.partition(".")
+        if driver == "pymysql":
+            cursor = connection.cursor(importlib.import_module("pymysql.cursors").SSCursor)
+            stack.callback(_abandon_result, cursor)
+            # By default, the server hangs up if the user's functions take a minute for the rows in the socket.
+            with suppress(Exception):
+                cursor.execute("SET SESSION net_write_timeout = 86400")
+        else:
+            # psycopg keeps the rows of a named cursor on the server. Such a cursor needs a transaction.
+            is_named = driver == "psycopg" and not getattr(connection, "autocommit", False)
+            cursor = connection.cursor("jobrunner") if is_named else connection.cursor()
+            stack.callback(_close_quietly, cursor.close)
+        yield cursor
+
+
+def _abandon_result(cursor: object) -> None:
+    """Keep PyMySQL from reading all remaining rows, as it would when the cursor is closed or collected."""
+    if (result := getattr(cursor, "_result", None)) is not None:
+        result.unbuffered_active = False
+
+
+def _close_quietly(close: Callable[[], object]) -> None:
+    # A connection that is lost cannot be closed, and the loss is the error to report.
+    with suppress(Exception):
+        close()
+
+
+def _column_names(cursor: DriverCursor) -> list[str]:
+    return [str(column[0]) for column in cursor.description or ()]
+
+
+def _arrow_reader(cursor: DriverCursor) -> pa.RecordBatchReader | None:
+    """Return the rows as a stream of Arrow batches, if the cursor offers DuckDB's or ADBC's method for that."""
+    for method in ("to_arrow_reader", "fetch_record_batch"):
+        if hasattr(cursor, method):
+            return getattr(cursor, method)()
+    return None
+
+
+def _with_decimals(field: pa.Field) -> pa.Field:
+    """ADBC returns PostgreSQL's numeric as text without a scale, which would sort 10 before 9."""
+    if getattr(field.type, "type_name", "") == "numeric":
+        return pa.field(field.name, _NUMERIC)
+    return field
+
+
+def _row_batches(cursor: DriverCursor) -> Iterator[list[dict[str, object]]]:
+    """Yield lists of rows. They grow until their text and bytes reach about BATCH_BYTES."""
+    names = _column_names(cursor)
+    count = _FIRST_BATCH_ROWS
+    while fetched := cursor.fetchmany(count):
+        rows = [dict(row if isinstance(row, Mapping) else zip(names, row, strict=True)) for row in fetched]
+
+        sample = rows[-_FIRST_BATCH_ROWS:]
+        sample_bytes = sum(len(value) for row in sample for value in row.values() if isinstance(value, str | bytes))
+        fitting_rows = BATCH_BYTES * len(sample) // max(1, sample_bytes)
+        count = max(1, min(2 * count, fitting_rows, _BATCH_ROWS_MAX))
+        yield rows
+
+
+def _timestamp_literal(epoch: datetime, seconds: str) -> str:
+    type_name = "TIMESTAMP" if epoch.tzinfo is None else "TIMESTAMP WITH TIME ZONE"
+    return f"{type_name} '{epoch + int(seconds) * _SECOND}'"
+
+
+def _date_literal(ordinal: str) -> str:
+    return f"DATE '{date.fromordinal(int(ordinal))}'"

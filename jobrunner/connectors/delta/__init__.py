@@ -1,0 +1,8 @@
+"""Delta Lake tables. deltalake handles the log; `data.formats.lakehouse` and `commit.lakehouse` do the rest.
+
+format.py        the public class Delta and its sink, which import neither pyarrow nor deltalake
+log.py           snapshots and commits
+history.py       the commits since a version, for incremental reads
+statistics.py    the statistics that a commit records for a file
+file_ranges.py   the ranges of values that recorded statistics imply
+"""

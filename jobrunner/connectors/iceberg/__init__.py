@@ -1,0 +1,11 @@
+"""Iceberg tables. pyiceberg handles the metadata; `data.formats.lakehouse` and `commit.lakehouse` do the rest.
+
+format.py             the public class Iceberg and its sink, which import neither pyarrow nor pyiceberg
+catalog.py            snapshots and commits
+catalog_requests.py   timeouts and retries
+trust.py              the catalogs and classes that a table's own files may name
+manifests.py          the manifests of a commit
+file_io.py            pyiceberg's access to files
+history.py            the commits since a snapshot, for incremental reads
+file_ranges.py        the ranges of values that manifests imply
+"""

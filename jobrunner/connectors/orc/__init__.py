@@ -1,0 +1,1 @@
+"""ORC files: `format` reads them, and `footer` parses the metadata that the libraries do not expose."""

@@ -1,0 +1,153 @@
+"""Writes to PostgreSQL as it is deployed: with a subscriber to its changes, and behind PgBouncer."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import psycopg
+import pytest
+
+import jobrunner as jr
+from jobrunner.connectors.database.commit.committer import DatabaseCommitter
+from jobrunner.support.errors import CommitRefused, SpecError
+from jobrunner.testing.local import wait_until
+from tests.support.stores.databases import Db, prepare, run_job
+from tests.support.stores.postgres import Postgres, postgres
+
+REFRESH = "ALTER SUBSCRIPTION follower REFRESH PUBLICATION"
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Postgres]:
+    with postgres(wal_level="logical") as server:
+        yield server
+
+
+@pytest.fixture
+def db(server: Postgres) -> Db:
+    return Db(server.new_database())
+
+
+@contextmanager
+def subscribed(replica: Db, *, to: Db, scope: str) -> Iterator[None]:
+    # Within one server, a subscription that creates its own slot waits for itself.
+    to.run(
+        f"CREATE PUBLICATION changes FOR {scope}", "SELECT pg_create_logical_replication_slot('follower', 'pgoutput')"
+    )
+    replica.run(f"CREATE SUBSCRIPTION follower CONNECTION '{to.url}' PUBLICATION changes WITH (create_slot = false)")
+    try:
+        yield
+    finally:
+        replica.run("DROP SUBSCRIPTION follower")
+
+
+def wait_for_copies(replica: Db) -> None:
+    wait_until(lambda: not replica.run("SELECT 1 FROM pg_subscription_rel WHERE srsubstate <> 'r'"), what="the copies")
+
+
+@pytest.mark.parametrize("scope", ["ALL TABLES", "TABLES IN SCHEMA public"])
+@pytest.mark.ci_cases("ALL TABLES")
+def test_refusal_has_the_statement_that_keeps_the_subscriber_running(db: Db, server: Postgres, scope: str) -> None:
+    replica = Db(server.new_database())
+    for one in (replica, db):
+        one.run("CREATE TABLE t (line text PRIMARY KEY)")
+    validated = db.plan(1, "append")
+    with subscribed(replica, to=db, scope=scope):
+        with pytest.raises(SpecError, match="publication changes"):
+            run_job(validated)
+        with pytest.raises(SpecError, match="publication changes") as refusal:
+            db.plan(2, "append")
+        assert db.tables() == ["t"]
+
+        [statement] = re.findall("CREATE TABLE .*?;", refusal.value.message)
+        for one in (replica, db):
+            one.run(statement)
+        replica.run(REFRESH)
+        wait_for_copies(replica)
+        aborted = db.plan(3, "append")
+        prepare(aborted)
+        DatabaseCommitter(aborted).discard_attempt(0, 0, 100)
+        DatabaseCommitter(aborted).clean_up()
+        run_job(db.plan(4, "append", key="monday"))
+        run_job(db.plan(5, "overwrite"))
+        db.run("INSERT INTO t VALUES ('of another client')")
+        wait_until(lambda: replica.lines() == db.lines(), what="the subscriber")
+        assert replica.run("SELECT job_key FROM _jobrunner_jobs ORDER BY job") == [("monday",), (None,)]
+
+
+def test_subscriber_follows_overwrites_and_gets_no_new_table(db: Db, server: Postgres) -> None:
+    replica = Db(server.new_database())
+    for one in (replica, db):
+        run_job(one.plan(1))
+    replica.run("TRUNCATE t, _jobrunner_jobs")
+    running = db.plan(2, table="new")
+    winners = prepare(running)
+    with subscribed(replica, to=db, scope="ALL TABLES"):
+        wait_for_copies(replica)
+        with pytest.raises(SpecError, match="new: the publication changes"):
+            db.plan(3, table="new")
+        with pytest.raises(CommitRefused, match="new: the publication changes"):
+            DatabaseCommitter(running).publish(winners)
+        run_job(db.plan(4, "overwrite"))
+        wait_until(lambda: replica.lines() == db.lines(), what="the subscriber")
+    # No subscriber is left.
+    run_job(db.plan(5, table="new"))
+
+
+@pytest.mark.extended
+def test_advice_for_a_new_table_takes_its_rows_to_the_subscriber(db: Db, server: Postgres) -> None:
+    replica = Db(server.new_database())
+    for one in (replica, db):
+        run_job(one.plan(1, table="old"))
+    replica.run("TRUNCATE old, _jobrunner_jobs")
+    with subscribed(replica, to=db, scope="ALL TABLES"):
+        with pytest.raises(SpecError, match="create it on each subscriber and on the publisher"):
+            db.plan(2)
+        for one in (replica, db):
+            one.run("CREATE TABLE t (line text)")
+        replica.run(REFRESH)
+        run_job(db.plan(3, "append"))
+        assert len(db.lines()) == 2
+        wait_until(lambda: replica.lines() == db.lines(), what="the subscriber")
+
+
+@pytest.mark.parametrize("scope", ["TABLE part", "TABLE t", "TABLE t WITH (publish_via_partition_root)"])
+def test_overwrite_without_replica_identity_is_refused_before_the_job(db: Db, scope: str) -> None:
+    db.run("CREATE TABLE t (line text) PARTITION BY LIST (line)", "CREATE TABLE part PARTITION OF t DEFAULT")
+    db.run("CREATE SCHEMA other", "CREATE PUBLICATION unrelated FOR TABLES IN SCHEMA other")
+    db.run(f"CREATE PUBLICATION changes FOR {scope}")
+    run_job(db.plan(1, "append"), parts=1)
+    with pytest.raises(SpecError, match="publication changes") as refusal:
+        db.plan(2, "overwrite")
+    db.run(*re.findall("ALTER TABLE .*;", refusal.value.message))
+    run_job(db.plan(3, "overwrite"), parts=1)
+    assert len(db.lines()) == 1
+
+
+def test_attempt_needs_no_connection_while_its_task_reads(db: Db, server: Postgres) -> None:
+    with server.pooled(db.url, mode="transaction") as url:
+        committer = DatabaseCommitter(Db(url).plan())
+        committer.write_sentinel()
+        with committer.open_attempt(0, 0, 100) as attempt:
+            with psycopg.connect(url) as reader:
+                reader.execute("SELECT 1")
+                attempt.create("part-00000.blocks").write(bytes(5 << 20))
+            assert [file.bytes for file in attempt.seal()] == [5 << 20]
+
+
+@pytest.mark.parametrize(
+    ("mode", "rows"), [("transaction", 2), pytest.param("session", 300, marks=pytest.mark.extended)]
+)
+def test_job_reads_and_writes_through_a_pool_of_one(db: Db, server: Postgres, mode: str, rows: int) -> None:
+    """With many rows, the task starts to write while it still reads."""
+    text = "SELECT string_agg(md5(n::text), '') FROM generate_series(1, 8000) n"
+    db.run(f"CREATE VIEW source AS SELECT id, ({text}) AS body FROM generate_series(1, {rows}) id")
+    with server.pooled(db.url, mode=mode) as url:
+        source = jr.read_database(url, table="source", partition_on="id")
+        options = {"inline": True, "mappers": 1, "settings": {"output.publish_attempts_max": 1}}
+        for _ in range(2):
+            source.write_database(url, "t", mode="append", job_id="once", **options)
+        source.limit(1).write_database(url, "first", **options)
+        source.write_database(url, "trial", limit=1, **options)
+        assert Db(url).location().leftovers() == []
+    assert db.run("SELECT count(*), min(octet_length(body)) FROM t") == [(rows, 256_000)]
