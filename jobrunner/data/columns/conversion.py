@@ -66,7 +66,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
     if data_type == target and (is_stored or _allows_nulls(target)):
         return column
     try:
-        if pa.types.is_null(data_type):
+        if pa.types.is_null(data_type) or (is_stored and pa.types.is_null(target)):
             return pa.nulls(len(column), target)
         if isinstance(data_type, _ENCODINGS) or isinstance(target, _ENCODINGS):
             return _conform_encoded(column, target, path, is_stored=is_stored)

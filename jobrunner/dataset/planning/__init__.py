@@ -10,6 +10,7 @@
     schemas      the schema of each plan node, with errors for wrong names and types
     hints        the filters that reach each source
     optimizer    the rules that make a plan cheaper, such as moving filters towards the sources
+    struct_fields  the rule that lets sources skip unused nested fields
     estimates    upper bounds on the size of a node
     arrangements whether a window can use the shuffle and the sort of an earlier one
     spreading    where rows are spread over many tasks, for an expensive function

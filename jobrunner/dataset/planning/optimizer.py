@@ -32,6 +32,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.key_filters import with_key_filters
 from jobrunner.dataset.planning.pushdown import push_down_filters
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.planning.struct_fields import prune_struct_fields
 
 
 def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
@@ -222,6 +223,7 @@ RULES = (
     merge_unions,
     push_down_filters,
     limit_sorts,
+    prune_struct_fields,
     prune_columns,
     broadcast_small_sides,
     filter_by_join_keys,

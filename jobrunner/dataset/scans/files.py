@@ -1,8 +1,9 @@
 """The scan of a source that consists of files. Filters skip its partition directories and Parquet's row groups."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import cached_property, partial
 from itertools import compress, islice
 
@@ -310,6 +311,12 @@ class _ParquetScan(_FileScan):
         is_shadowed = any(name in stored.names for condition in conditions for name in columns_in(condition))
         has_declared = names.union(stored.names).issuperset([*format.columns, *format.types])
         return bool(chosen) and has_declared and not is_shadowed
+
+    def with_pruned_structs(self, types: Mapping[str, pa.DataType]) -> Scan:
+        undeclared = {name: types[name] for name in types if name not in self._declared}
+        scan = copy(self)
+        scan.schema = pa.schema({field.name: undeclared.get(field.name, field.type) for field in self.schema})
+        return scan
 
     @cached_property
     def _positions(self) -> dict[InputFile, int]:

@@ -91,6 +91,10 @@ class Scan:
         """Return the input with these columns, in this order. It may skip rows that do not pass all `filters`."""
         raise NotImplementedError
 
+    def with_pruned_structs(self, types: Mapping[str, pa.DataType]) -> Scan:
+        """Return a scan whose columns may have these types, in which the unused nested fields have the null type."""
+        return self
+
 
 def local_context(section: InputSection) -> ReadContext:
     """Return the context in which this process reads a source. Bad records that a job would skip are skipped."""

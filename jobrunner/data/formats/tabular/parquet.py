@@ -271,6 +271,9 @@ class ParquetReader(ColumnarReader):
                 if name in types:
                     column = self._convert_column(name, batch.column(index), value_texts.named_type(types[name]))
                     retyped = retyped.set_column(index, name, column)
+                elif name in self._pruned_types:
+                    column = conversion.conform(batch.column(index), self._pruned_types[name], name, is_stored=True)
+                    retyped = retyped.set_column(index, name, column)
             yield retyped
 
     def _convert_column(self, name: str, column: pa.Array, data_type: pa.DataType) -> pa.Array:
@@ -295,7 +298,10 @@ class ParquetReader(ColumnarReader):
         metadata = source.metadata
         types = types_of(source)
         columns = self._source.columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
-        groups = RowGroupReader(self._stream, source, columns, planning_of(self._range.context).hints.encoded)
+        encoded = planning_of(self._range.context).hints.encoded
+        # Only a whole column can get its logical type back.
+        wanted = {name: data_type for name, data_type in self._pruned_types.items() if name not in types.restored}
+        groups = RowGroupReader(self._stream, source, columns, encoded, wanted=wanted)
         head_bytes = 0
         # Also prefetch the bytes that are searched for signs of concatenated files.
         if not self._range.start:
@@ -303,6 +309,12 @@ class ParquetReader(ColumnarReader):
         group_numbers = self._groups_to_read(source)
         groups.prefetch(group_numbers, head_bytes=head_bytes and head_bytes + len(self._source.concatenation_marker))
         return source, types, groups, group_numbers
+
+    @cached_property
+    def _pruned_types(self) -> dict[str, pa.DataType]:
+        """The nested columns in which a dataset has given the null type to the fields that it does not use."""
+        nested = [field for field in self._wanted or () if field.type.num_fields]
+        return {field.name: field.type for field in nested if arrow_types.contains_type(field.type, pa.types.is_null)}
 
     def _groups_to_read(self, source: pq.ParquetFile) -> Sequence[int]:
         groups = map(source.metadata.row_group, range(source.num_row_groups))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import BinaryIO
 
-from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, pq
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, np, pa, pc, pq
 from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, remote_file_of
 
@@ -72,13 +72,20 @@ class RowGroupReader:
     """A reader of row groups of any size in bounded memory. It reads `columns`, or all columns if that is None.
 
     Text columns with few distinct values are read as dictionaries, from which their decoded size is computed. The
-    columns in `encoded` are returned as dictionaries if no value is longer than `_TRUNCATED_BYTES`.
+    columns in `encoded` are returned as dictionaries if no value is longer than `_TRUNCATED_BYTES`. A nested
+    field may be left out if it has the null type in its column's `wanted` type.
 
     leaves: The indices of the Parquet leaf columns that store `columns`.
     """
 
     def __init__(
-        self, stream: BinaryIO, source: pq.ParquetFile, columns: Sequence[str] | None, encoded: Collection[str] = ()
+        self,
+        stream: BinaryIO,
+        source: pq.ParquetFile,
+        columns: Sequence[str] | None,
+        encoded: Collection[str] = (),
+        *,
+        wanted: Mapping[str, pa.DataType] = {},
     ) -> None:
         self._stream = stream
         self._source = source
@@ -88,6 +95,14 @@ class RowGroupReader:
         schema = source.schema_arrow
         paths = list(leaf_paths(list(schema)))
         self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
+
+        # pyarrow selects nested fields by their dotted paths, which a dot in a name would make ambiguous.
+        if wanted and not any("." in name for path in paths for name in path):
+            masks = [_wanted_leaves(field, wanted.get(field.name, field.type)) for field in schema]
+            is_wanted = [is_read or not any(mask) for mask in masks for is_read in mask]
+            self.leaves = [leaf for leaf in self.leaves if is_wanted[leaf]]
+            self._columns = [source.schema.column(leaf).path for leaf in self.leaves]
+
         byte_strings = (pa.string(), pa.binary(), pa.large_string(), pa.large_binary())
         texts = {field.name: field for field in schema if field.type in byte_strings}
         unique_names = {name for name in texts if schema.get_field_index(name) >= 0}
@@ -173,6 +188,19 @@ class RowGroupReader:
         for batch in source.iter_batches(_PROBED_ROWS, [number], self._columns, use_threads=False):
             return int(batch.nbytes // len(batch))
         return 0
+
+
+def _wanted_leaves(stored: pa.Field, wanted: pa.DataType) -> list[bool]:
+    """Return for each leaf column of a field whether it is needed to give the field the type `wanted`."""
+    if arrow_types.is_list(stored.type) and arrow_types.is_list(wanted):
+        return _wanted_leaves(stored.type.value_field, wanted.value_type)
+    if not (pa.types.is_struct(stored.type) and pa.types.is_struct(wanted)):
+        return [wanted != pa.null() or stored.type == pa.null() for _ in leaf_paths([stored])]
+
+    types = {field.name: field.type for field in [*stored.type, *wanted]}
+    first, *others = [is_read for field in stored.type for is_read in _wanted_leaves(field, types[field.name])]
+    # If the file lacks a field, another one must tell the lengths of the lists around it.
+    return [first or len(types) > stored.type.num_fields, *others]
 
 
 def _start_of(chunk: pq.ColumnChunkMetaData) -> int:

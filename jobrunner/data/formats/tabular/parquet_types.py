@@ -30,13 +30,14 @@ class ParquetTypes:
     """The declared types of a file's columns.
 
     schema:    All columns, with those types.
+    restored:  The columns whose type differs from the one that pyarrow reads, and that type.
     undecoded: The columns that contain a type which cannot be restored, and the name of that type.
     """
 
     def __init__(self, source: pq.ParquetFile) -> None:
         schema = source.schema_arrow
         self.undecoded = dict(_annotated_columns(source))
-        self._restored: dict[str, pa.DataType] = {}
+        self.restored: dict[str, pa.DataType] = {}
         declared = _spark_columns(source.metadata.metadata or {})
         durations = pandas_columns(source, "timedelta")
         are_enums = (leaf.converted_type == "ENUM" for leaf in source.schema)
@@ -47,16 +48,16 @@ class ParquetTypes:
             if has_variant(restored):
                 self.undecoded[field.name] = VARIANT
             elif restored.type != field.type and schema.names.count(field.name) == 1:
-                self._restored[field.name] = restored.type
-        fields = [field.with_type(self._restored.get(field.name, field.type)) for field in schema]
+                self.restored[field.name] = restored.type
+        fields = [field.with_type(self.restored.get(field.name, field.type)) for field in schema]
         self.schema = pa.schema(fields, source.metadata.metadata)
 
     def restore(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Give the declared types to a batch with any of the file's columns, without copying."""
-        if self._restored.keys().isdisjoint(batch.schema.names):
+        if self.restored.keys().isdisjoint(batch.schema.names):
             return batch
         columns = [
-            column.view(self._restored[name]) if name in self._restored else column
+            column.view(self.restored[name]) if name in self.restored else column
             for name, column in zip(batch.schema.names, batch.columns, strict=True)
         ]
         fields = [field.with_type(column.type) for field, column in zip(batch.schema, columns, strict=True)]
