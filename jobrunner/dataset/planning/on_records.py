@@ -230,7 +230,9 @@ class RecordPlanner:
             elif EVERY_COLUMN not in node.uses[0].columns and (node.expressions or not branch.gives_single_records):
                 assert isinstance(shuffle.combine, grouping.Aggregation)
                 last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
-                shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
+            if isinstance(shuffle.combine, grouping.Aggregation) and shuffle.combine.may_add_arrays:
+                branch = branch.then(last, node.call)
+                last = grouping.AddArrays(shuffle.combine)
             parents.append(self._stages.close(branch.ending_with(last, node.call)))
         result = Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
         return result.receiving_fields(branches) if keeps_records(node) else result

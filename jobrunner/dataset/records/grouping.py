@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.data.formats.lazy_imports import np, object_reuse
 from jobrunner.dataset import operators
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, as_shuffle_key, canonical, sort_encoder, with_original_zones
@@ -34,6 +34,9 @@ from jobrunner.support.errors import Fatal
 
 # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_VALUES = 2_048
+
+_SEARCHED_PAIRS = 1_000  # How far `AddArrays` looks for an array.
+_GROUP_BYTES = 512  # The memory for the key and the containers of a partial result.
 
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
 _TOP_BYTES_MAX = 32 << 20  # The memory limit for the candidates of a top-N.
@@ -334,7 +337,6 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     results: tuple[AggregateField, ...]
     has_tuples: bool  # True if each value from `Project` is a tuple of several fields.
-    gets_partials: bool = False  # True if some values are already partial results.
 
     __jobrunner__ = FunctionTraits(functions=())  # Tells the runtime that this is not user code.
 
@@ -342,17 +344,22 @@ class Aggregation(msgspec.Struct, frozen=True):
     def __name__(self) -> str:
         return "aggregate"
 
+    @property
+    def may_add_arrays(self) -> bool:
+        """Whether a reducer adds values, and no partial result grows with their number."""
+        kinds = {result.kind for result in self.results}
+        return not kinds.isdisjoint({"Sum", "Mean"}) and kinds.isdisjoint({"Collect", "Distinct", "Quantile"})
+
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
-        gather = self._as_partials if self.gets_partials else self._gather_in_chunks
-        for partials in gather(key, iter(values)):
+        for partials in self.as_partials(key, iter(values)):
             yield key, partials
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
-        all_partials = self._as_partials(key, iter(values))
+        all_partials = self.as_partials(key, iter(values))
         total = next(all_partials, None) or Partials([()] * len(self.results))
         for partials in all_partials:
-            self._merge(key, total, partials)
+            self.merge(key, total, partials)
         final_values = []
         for result, partial in zip(self.results, total, strict=True):
             if partial:
@@ -361,7 +368,7 @@ class Aggregation(msgspec.Struct, frozen=True):
                 final_values.append(empty_result(result.fold))
         return final_values
 
-    def _as_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
+    def as_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
         for are_combined, run in groupby(values, Partials.__instancecheck__):
             if are_combined:
                 yield from run
@@ -390,7 +397,7 @@ class Aggregation(msgspec.Struct, frozen=True):
                 raise result.value_error(key, first_rejected_value(column, result.fold._gather), error) from None
         return partials
 
-    def _merge(self, key: object, left: Partials, right: Partials) -> None:
+    def merge(self, key: object, left: Partials, right: Partials) -> None:
         """Add `right` to `left`. Raises Fatal."""
         for number, result in enumerate(self.results):
             if left[number] and right[number]:
@@ -411,6 +418,44 @@ def _field_values(values: list[object], *, keeps_none: bool) -> list[object]:
     if NoneType in value_types and not keeps_none:
         return [value for value in values if value is not None]
     return values
+
+
+class AddArrays(operators.Operator, frozen=True):
+    """If the first pairs of `Project` hold NumPy arrays, fold each on arrival, as buffering it would cost more."""
+
+    aggregation: Aggregation
+
+    def run(self, items: Iterator[operators.Pair]) -> Iterator[operators.Pair]:
+        return chain(self._search(items), items)
+
+    def _search(self, pairs: Iterator[tuple[object, Any]]) -> Iterator[operators.Pair]:
+        for key, value in islice(pairs, _SEARCHED_PAIRS):
+            yield key, value
+            if np.ndarray in map(type, value if type(value) is tuple else [value]):
+                yield from self._folded(pairs)
+
+    def _folded(self, pairs: Iterator[operators.Pair]) -> Iterator[operators.Pair]:
+        from jobrunner.engine.functions.keys import encode_key
+
+        groups: dict[bytes, tuple[object, Partials]] = {}
+        size = 0
+        for key, value in pairs:
+            (partials,) = self.aggregation.as_partials(key, iter([object_reuse.copy_if_mutable(value)]))
+            _, total = groups.setdefault(encode_key(key), (key, partials))
+            if total is not partials:
+                size -= _partial_bytes(total)
+                self.aggregation.merge(key, total, partials)
+
+            size += _partial_bytes(total)
+            if size > task().buffer_bytes // 4:
+                yield from groups.values()
+                groups = {}
+                size = 0
+        yield from groups.values()
+
+
+def _partial_bytes(partials: Partials) -> int:
+    return _GROUP_BYTES + sum(map(object_reuse.item_bytes, chain.from_iterable(partials)))
 
 
 class FinishAggregation(operators.Operator, frozen=True):

@@ -188,13 +188,16 @@ def _as_addend(value: Any) -> Any:
         return timedelta(value.days, value.seconds, value.microseconds)
     if not _numpy_kind(value) and is_missing(value):
         raise TypeError("it is a missing value, like None")
+    if _numpy_kind(value) == "m":
+        # NumPy deprecates adding a duration to a number without a unit.
+        return value.copy()
+
     value = _widened(value)
     total = 0 + value
     if type(total) is Decimal:
         return _EXACT.plus(value)
 
-    # numpy's timedelta64 is Integral, too.
-    if isinstance(total, Integral) and hasattr(total, "__index__"):
+    if isinstance(total, Integral):
         return int(total)
     return total
 
@@ -230,7 +233,7 @@ def _widened(value: Any) -> Any:
         return value
     if kind == "u" and (value > _INT64_MAX).any():
         return value.astype(object)
-    return value.astype(wide_type)
+    return value if value.dtype == wide_type else value.astype(wide_type)
 
 
 def _refuse_inexact_container(value: Any) -> None:
