@@ -75,10 +75,7 @@ else:
     type_rules = LazyModule("jobrunner.dataset.type_rules")
 
 _CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
-_NEEDS_SCHEMA = (
-    "needs rows with a schema; pass schema= to read_json() or to the step with your function, or use from_arrow() for "
-    "from_items()"
-)
+_NEEDS_SCHEMA = "needs rows with a schema; pass schema= to read_json(), from_items() or the step with your function"
 _JOIN_ROLES = {
     "inner": (InputRole.JOINED, InputRole.JOINED),
     "left": (InputRole.JOINED, InputRole.MISSED),

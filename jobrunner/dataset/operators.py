@@ -21,7 +21,7 @@ from functools import partial
 from itertools import chain, count, groupby, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar
 
 import msgspec
 
@@ -56,6 +56,7 @@ from jobrunner.support.spec.error_policy import ErrorPolicy
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.record_errors import ErrorGuard
 
+T = TypeVar("T")
 Pair = tuple[object, object]
 
 # A key and its values, whose types depend on the operator before the shuffle.
@@ -418,10 +419,10 @@ class Apply(Operator, frozen=True):
             results = self.apply(call, records)
             if self.takes == "batches":
                 return map(copy_if_table, results)
-            return map(object_reuse.defensive_copy, results)
+            return map(object_reuse.copy_if_mutable, results)
 
         apply = apply_and_copy if self.may_yield else self.apply
-        return self._guard(function).run(function, calls, apply, items)
+        return self._guard(function).run(function, calls, apply, items, may_yield=self.may_yield)
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         # Lazy: asyncio is slow to import.
@@ -569,7 +570,9 @@ class MapBatches(Apply, frozen=True):
                 )
                 yield record
 
-        for rows in copied_chunks(marked_records(), self.batch_size, starts_small=self.starts_small):
+        for rows in buffered_lists(
+            object_reuse.copied_rows(marked_records()), self.batch_size, starts_small=self.starts_small
+        ):
             try:
                 batches = list(value_batches.batches_of(rows))
             except value_batches.BatchConversionError as error:
@@ -599,18 +602,15 @@ class MapBatches(Apply, frozen=True):
         return batches_in(result, self.result_schema)
 
 
-def copied_chunks(
-    records: Iterator[object], size: int | None = None, *, starts_small: bool = False
-) -> Iterator[list[object]]:
-    """Yield lists of copies of the records, with rows as dicts. The lists are shorter if the records are large.
+def buffered_lists(copies: Iterator[T], size: int | None = None, *, starts_small: bool = False) -> Iterator[list[T]]:
+    """Yield lists of records that nothing will modify. The lists are shorter if the records are large.
 
     Without `size`, `starts_small` makes the lengths double from 1.
     """
-    copies = map(_copied_row, records)
     if size == 1:
         # No record is buffered, so errors can keep their exact positions.
         yield from ([row] for row in copies)
-    rows: list[object] = []
+    rows: list[T] = []
     buffered_bytes = 0
     bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
     length = size or (1 if starts_small else _BATCH_RECORDS)
@@ -624,15 +624,6 @@ def copied_chunks(
             buffered_bytes = 0
     if rows:
         yield from yield_buffered(rows)
-
-
-def _copied_row(record: object) -> object:
-    row = as_row(record)
-    if row is None:
-        return object_reuse.copy_if_mutable(record)
-    if object_reuse.IMMUTABLE.issuperset(map(type, row.values())):
-        return row.copy()
-    return object_reuse.copy_if_mutable(row)
 
 
 # --- between stages --------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """The functions that create a Dataset. None of them opens a file."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
@@ -10,6 +10,7 @@ from jobrunner.connectors.delta.format import Delta
 from jobrunner.connectors.iceberg.format import Iceberg
 from jobrunner.data.formats.binary.whole_files import File, Files
 from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.lazy_imports import arrow_types, object_reuse, pa, value_batches
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.schemas import SchemaLike, declared_schema
@@ -18,6 +19,7 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
+from jobrunner.data.formats.values.items import check_items
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.dataset import Dataset, Row, new_dataset
 from jobrunner.dataset.nodes import ReadNode
@@ -386,16 +388,26 @@ def read_files(urls: Urls, *, incremental: bool = False, on_changed: OnChanged =
 
 
 @public_call
-def from_items(items: Iterable[T]) -> Dataset[T]:
+def from_items(items: Iterable[T], *, schema: SchemaLike = None) -> Dataset[T]:
     """Return a dataset of the `items`, which must be picklable. They are stored with the job when it is submitted.
 
+    With a `schema`, the items must be rows. They are converted to its types now, and later steps receive dicts.
+
     Raises:
-        SpecError: `items` is not a collection of records.
+        SpecError: `items` is not a collection of records, or one does not fit the schema.
 
     Examples:
         >>> jr.from_items(range(3)).collect()
         [0, 1, 2]
     """
+    if (declared := declared_schema(schema)) is not None:
+        rows = list(object_reuse.copied_rows(items if isinstance(items, Iterator) else check_items(items)))
+        try:
+            table = pa.Table.from_batches([value_batches.batch_of_rows(rows, declared)])
+        except arrow_types.ColumnTypeError as error:
+            raise SpecError(f"from_items: {error}, in items[{error.row}]: {rows[error.row]!r:.300}") from None
+        return new_dataset(ReadNode(call_site("from_items"), (), Input(ARROW_URL, ArrowData.read_from(table))))
+
     if isinstance(items, list):
         # The caller may refill the list before the job runs.
         items = items.copy()

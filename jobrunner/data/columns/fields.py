@@ -39,10 +39,10 @@ def as_row(record: Any) -> Fields | None:
     record_type: Any = type(record)
     if record_type is dict:
         return record  # type: ignore[no-any-return]
+    if (names := _field_names(record_type)) is not None:
+        return {name: getattr(record, name) for name in names}
     if isinstance(record, Mapping):
         return dict(record)
-    if hasattr(record_type, "__dataclass_fields__"):
-        return {name: getattr(record, name) for name in _field_names(record_type)}
     if hasattr(record_type, "model_dump"):
         dumped = record.model_dump()
         # A root model may hold any value.
@@ -52,5 +52,8 @@ def as_row(record: Any) -> Fields | None:
 
 
 @lru_cache(maxsize=256)
-def _field_names(record_type: Any) -> tuple[str, ...]:
+def _field_names(record_type: Any) -> tuple[str, ...] | None:
+    """Return the fields of a dataclass that is not also a mapping, or None for any other class."""
+    if issubclass(record_type, Mapping) or not hasattr(record_type, "__dataclass_fields__"):
+        return None
     return tuple(field.name for field in dataclasses.fields(record_type))

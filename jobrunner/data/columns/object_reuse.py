@@ -13,16 +13,20 @@ import copyreg
 import io
 import pickle
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
 from numbers import Number
 from sys import getsizeof
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.support.errors import TaskError
 
@@ -90,8 +94,71 @@ def copy_container(value: Any) -> Any:
 
 def copy_if_mutable(value: Any) -> Any:
     """Return a deep copy of a mutable value, or the value itself if it is immutable or cannot be copied."""
+    try:
+        return value if type(value) in IMMUTABLE else _copied_tree(value)
+    except RecursionError:
+        # The value contains itself.
+        return _copied_object(value)
+
+
+def copied_rows(records: Iterable[Any], used: Sequence[str] | None = None) -> Iterator[Any]:
+    """Yield copies of records, with rows as dicts. Only their `used` fields, by default all, are copied in depth."""
+    for record in records:
+        fields = record if type(record) is dict else as_row(record)
+        if fields is None:
+            yield copy_if_mutable(record)
+            continue
+
+        row = fields.copy()
+        for name in fields if used is None else used:
+            if type(row.get(name)) not in IMMUTABLE:
+                row[name] = copy_if_mutable(row[name])
+        yield row
+
+
+def _copied_tree(value: Any) -> Any:
+    """Copy the usual containers directly, which is many times faster than pickling them."""
+    kind: Any = type(value)
+    if kind is dict:
+        fields = value.copy()
+        for name, item in value.items():
+            if type(item) not in IMMUTABLE:
+                fields[name] = _copied_tree(item)
+        return fields
+
+    if kind is list or kind is tuple or kind is set:
+        for item in value:
+            if type(item) not in IMMUTABLE:
+                return kind([item if type(item) in IMMUTABLE else _copied_tree(item) for item in value])
+        return kind(value)
+
+    if kind is np.ndarray and not value.dtype.hasobject:
+        return value.copy(order="K")
+    if not _is_plain_model(kind):
+        return _copied_object(value)
+
+    model: Any = object.__new__(kind)
+    restore = getattr(model, "__setstate__", None) or model.__dict__.update
+    restore(_copied_tree(value.__getstate__() or {}))
+    return model
+
+
+@lru_cache(maxsize=256)
+def _is_plain_model(kind: Any) -> bool:
+    """Return True for a dataclass or a pydantic model that leaves its pickling to Python or pydantic."""
+    hooks = ("__new__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getattr__", "__slots__")
+    own_classes = [base for base in kind.__mro__[:-1] if base.__module__ != "pydantic.main"]
+    is_model = hasattr(kind, "__dataclass_fields__") or hasattr(kind, "__pydantic_fields__")
+    return (
+        is_model
+        and bool(kind.__dictoffset__)
+        and not any(vars(base).get(hook) for base in own_classes for hook in hooks)
+    )
+
+
+def _copied_object(value: object) -> object:
     # Copying would call a subclass's constructor again.
-    if is_immutable(value) or isinstance(value, str | bytes):
+    if isinstance(value, (str, bytes, Enum, UUID, Number)):
         return value
     with suppress(Exception):
         return pickle.loads(_pickled(value))  # Several times faster than deepcopy.
@@ -109,15 +176,6 @@ def _pickled(value: object) -> bytes:
     pickler.dispatch_table = tensor_reducers() | copyreg.dispatch_table
     pickler.dump(value)
     return file.getvalue()
-
-
-def defensive_copy(record: Any) -> Any:
-    """Like `copy_if_mutable`, with a fast path for dicts."""
-    if type(record) is not dict:
-        return copy_if_mutable(record)
-    if IMMUTABLE.issuperset(map(type, record.values())):
-        return record.copy()
-    return {name: copy_if_mutable(value) for name, value in record.items()}
 
 
 def copy_pair_if_mutable(pair: Any) -> Any:

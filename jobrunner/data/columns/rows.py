@@ -26,6 +26,7 @@ from operator import floordiv, is_not, itemgetter, sub
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 
@@ -35,6 +36,7 @@ from jobrunner.data.columns.arrow import (
     Float32List,
     array_of,
     binary_column,
+    binary_spans,
     decimal_column,
     number_column,
     numbers_of,
@@ -61,7 +63,14 @@ from jobrunner.data.columns.types import (
     with_fields,
 )
 from jobrunner.support.error_text import DROP_RECORDS
-from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conflict, merge_row_types, widest_type
+from jobrunner.support.spec.column_types import (
+    SCALE,
+    ColumnType,
+    describe_conflict,
+    merge_row_types,
+    merge_types,
+    widest_type,
+)
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -103,8 +112,7 @@ def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
 
     Each row is copied before the iterator advances, so user code may reuse it.
     """
-    is_flat = _SCALARS.issuperset
-    return [row.copy() if type(row) is dict and is_flat(map(type, row.values())) else _capture(row) for row in items]
+    return list(map(capture_row, items))
 
 
 def as_dict(row: object) -> dict[str, Any]:
@@ -115,8 +123,8 @@ def as_dict(row: object) -> dict[str, Any]:
     return fields
 
 
-def _capture(row: object) -> dict[str, Any]:
-    fields = as_dict(row)
+def capture_row(row: object) -> dict[str, Any]:
+    fields = row if type(row) is dict else as_dict(row)
     captured = fields.copy()
     for name, value in fields.items():
         if type(value) not in _SCALARS:
@@ -136,9 +144,10 @@ def plain_copy(value: Any) -> Any:
     if kind in _SCALARS:
         return value
     if kind is list or kind is tuple:
-        if _SCALARS.issuperset(map(type, value)):
-            return kind(value)
-        return kind(map(plain_copy, value))
+        for item in value:
+            if type(item) not in _SCALARS:
+                return kind(map(plain_copy, value))
+        return value[:]
     if kind is dict:
         return {name: item if type(item) in _SCALARS else plain_copy(item) for name, item in value.items()}
 
@@ -432,7 +441,9 @@ def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
 
 def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
     """Convert scalars whose Arrow type depends on their values, or which are too rare for an entry in `_BUILDERS`."""
-    column_type = inference.type_of(values)
+    column_type = (
+        merge_types(sorted(inference.datetime_types(values))) if kind is datetime else inference.type_of(values)
+    )
     if column_type is None:
         raise ColumnTypeError("the values have no common type, as for datetimes with and without a time zone")
     if kind is datetime:
@@ -485,14 +496,23 @@ def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: in
 
 def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
     """Return a field of each row, or None where it is missing."""
-    return list(map(dict.get, rows, repeat(name)))
+    return list(map(dict.get, rows, repeat(sys.intern(str.__str__(name)))))
 
 
 def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> dict[str, list[Any]]:
     """Return each field's values by its name, with None where a row lacks the field. Raises ColumnTypeError."""
-    names = field_names(rows[:1], path, names_max=names_max)
-    if list(chain.from_iterable(rows)) != names * len(rows):
-        return {name: field_values(rows, name) for name in field_names(rows, path, names_max=names_max)}
+    _check_width(rows[0], path, names_max)
+    if fields := shared_fields(rows):
+        return fields
+    return {name: field_values(rows, name) for name in field_names(rows, path, names_max=names_max)}
+
+
+def shared_fields(rows: Sequence[dict[Any, Any]]) -> dict[str, list[Any]] | None:
+    """Return each field's values if all dicts have the same strings as names, in the same order, or else None."""
+    names = list(rows[0])
+    if not {str}.issuperset(map(type, names)) or list(chain.from_iterable(rows)) != names * len(rows):
+        return None
+
     values = list(chain.from_iterable(map(dict.values, rows)))  # Faster than one pass for each field.
     return {name: values[number :: len(names)] for number, name in enumerate(names)}
 
@@ -613,11 +633,14 @@ def _dates(values: Sequence[date]) -> pa.Array:
 
 
 def _datetimes(values: Sequence[datetime], kind: ColumnType) -> pa.Array:
-    if kind == "datetime":
-        epoch = _EPOCH
-    else:
-        epoch = _EPOCH.replace(tzinfo=UTC)
-    return _microseconds(map(sub, values, repeat(epoch)), inference.scalar_arrow_type(kind))
+    data_type = inference.scalar_arrow_type(kind)
+    if kind != "datetime":
+        return _microseconds(map(sub, values, repeat(_EPOCH.replace(tzinfo=UTC))), data_type)
+
+    # By way of ISO 8601 text, both loops are native.
+    text = msgspec.json.encode(values)
+    quotes = np.flatnonzero(np.frombuffer(text, np.uint8) == ord('"'))
+    return binary_spans(text, quotes[::2] + 1, quotes[1::2]).view(pa.string()).cast(data_type)
 
 
 def _microseconds(durations: Iterable[timedelta], data_type: pa.DataType) -> pa.Array:

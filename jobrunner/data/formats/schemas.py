@@ -29,7 +29,7 @@ _PYDANTIC_TYPES = {"AwareDatetime": "timestamp[us, tz=UTC]", "NaiveDatetime": "t
 
 
 def declared_schema(schema: SchemaLike) -> pa.Schema | None:
-    """Convert a pyarrow schema, dict of types, dataclass or pydantic model. Raises SpecError."""
+    """Convert a pyarrow schema, dict of types, TypedDict, dataclass or pydantic model. Raises SpecError."""
     if schema is None or (isinstance(schema, pa.Schema) and len(set(schema.names)) == len(schema)):
         return schema
     try:
@@ -37,18 +37,23 @@ def declared_schema(schema: SchemaLike) -> pa.Schema | None:
     except (ValueError, TypeError, NameError) as error:
         raise SpecError(f"schema= is invalid: {error}") from None
     if not fields:
-        expected = 'a pyarrow.Schema with distinct names, a dict like {"id": "int64"}, a dataclass or a pydantic model'
+        expected = (
+            'a pyarrow.Schema with distinct names, a dict like {"id": "int64"}, a TypedDict, a dataclass or a '
+            "pydantic model"
+        )
         raise SpecError(f"schema= must be {expected}, not {schema!r:.200}")
     return pa.schema(fields)
 
 
 def _declared_fields(model: Any, parents: tuple[object, ...]) -> list[pa.Field]:
-    """Return the fields of a dict of types, a dataclass or a pydantic model, or [] for anything else."""
+    """Return the fields of a dict of types, a TypedDict, a dataclass or a pydantic model, or [] for anything else."""
     if any(model is parent for parent in parents):
         raise ValueError("a type cannot contain itself")
     hints: Mapping[str, object] = {}
     if isinstance(model, Mapping):
         hints = model
+    elif isinstance(model, type) and hasattr(model, "__required_keys__"):  # A TypedDict, also of typing_extensions.
+        hints = get_type_hints(model)
     elif isinstance(model, type) and dataclasses.is_dataclass(model):
         resolved = get_type_hints(model)
         hints = {field.name: resolved[field.name] for field in dataclasses.fields(model)}

@@ -154,13 +154,16 @@ class TablePlanner:
 
     def _converted(self, node: Node, branches: Sequence[Branch]) -> TypedBranches:
         schema = self._plan.row_schemas[node]
+        types = schema.types if any(branch.gives_batches for branch in branches) else self._used_types(node)
+        unused = tuple(name for name in schema.types if name not in types)
+
         converted = []
         for branch in branches:
             if branch.gives_batches:
                 converted.append(branch.then(ConformBatches(schema.arrow, node.call.method)))
             else:
-                converted.append(branch.then(ToBatches(schema.arrow, node.call.method)))
-        return TypedBranches(converted, schema.types)
+                converted.append(branch.then(ToBatches(schema.arrow, node.call.method, unused)))
+        return TypedBranches(converted, types)
 
     # --- columns -----------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,8 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers
-from jobrunner.data.columns.object_reuse import defensive_copy, item_bytes
+from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
+from jobrunner.data.columns.rows import shared_fields
 from jobrunner.data.formats.textual.jsonl import JsonStruct
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.fields import FieldReader, blame
@@ -137,15 +138,10 @@ class _UnequalFields(Exception):
 
 def _shared_fields(records: list[Any]) -> dict[str, MixedColumn]:
     """Return the columns of dicts that have the same names in the same order. Raises _UnequalFields."""
-    if countOf(map(type, records), dict) < len(records):
+    fields = shared_fields(records) if countOf(map(type, records), dict) == len(records) else None
+    if fields is None:
         raise _UnequalFields
-
-    names = list(records[0])
-    if not {str}.issuperset(map(type, names)) or list(chain.from_iterable(records)) != names * len(records):
-        raise _UnequalFields
-
-    values = list(chain.from_iterable(map(dict.values, records)))
-    return {name: ValueColumn(values[number :: len(names)]) for number, name in enumerate(names)}
+    return {name: ValueColumn(values) for name, values in fields.items()}
 
 
 def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
@@ -207,7 +203,7 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
         for record in islice(records, rows_max):
             splits.append(context.split)
             marks.append(cursor.mark())
-            copies.append(defensive_copy(record))
+            copies.append(copy_if_mutable(record))
             if len(copies) % _SIZE_SAMPLE_INTERVAL == 1:
                 estimated_bytes += item_bytes(record) * _SIZE_SAMPLE_INTERVAL
                 if estimated_bytes > _CHUNK_BYTES:

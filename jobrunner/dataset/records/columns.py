@@ -238,7 +238,7 @@ class JoinedChunks(Operator, frozen=True):
 
 class CopyRecords(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return map(object_reuse.defensive_copy, items)
+        return map(object_reuse.copy_if_mutable, items)
 
 
 class JsonToOutput(Operator, frozen=True):

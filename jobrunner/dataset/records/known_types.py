@@ -12,9 +12,17 @@ from functools import reduce
 from typing import Any, NamedTuple
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
+from jobrunner.data.formats.lazy_imports import (
+    arrow,
+    arrow_types,
+    inference,
+    object_reuse,
+    pa,
+    row_values,
+    value_batches,
+)
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.operators import Filter, Operator, ToTypedRows, copied_chunks
+from jobrunner.dataset.operators import Filter, Operator, ToTypedRows, buffered_lists
 from jobrunner.dataset.records.float_marks import (
     FieldPath,
     float32_paths,
@@ -128,9 +136,9 @@ class ToKnownTypes(Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        for records in copied_chunks(items):
+        for records in buffered_lists(object_reuse.copied_rows(items)):
             try:
-                fields = row_values.transpose(row_values.capture_rows(records))
+                fields = row_values.transpose(list(map(row_values.as_dict, records)))
                 yield arrow.batch_of(self._columns(fields), len(records))
             except row_values.InvalidRowError:
                 # A join gives pairs if the records of its other side are not rows.

@@ -33,7 +33,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.fields import Float32, MapDict
 from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
-from jobrunner.data.columns.rows import capture_rows, column_of
+from jobrunner.data.columns.rows import capture_row, column_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.records.float_marks import float32_paths, marked_at
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
@@ -270,7 +270,7 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
 def _plain_value(value: object, name: str) -> object:
     if type(value) is Float32:
         return value
-    (row,) = capture_rows([{name: value}])
+    row = capture_row({name: value})
     if getattr(row[name], "ndim", None) == 0:  # A NumPy scalar.
         return row[name].item()
     return row[name]

@@ -5,6 +5,7 @@ call for error messages. As with Python rows, a column that a batch lacks is Non
 A new batch is yielded through `derived`, which lets error reports trace its rows back to their input positions.
 """
 
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -15,6 +16,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NoPythonValue, array_of, batch_of, binary_column, pieces, python_values
 from jobrunner.data.columns.conversion import conform, conform_batch
+from jobrunner.data.columns.object_reuse import copied_rows
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
     ColumnTypeError,
@@ -395,14 +397,17 @@ class ToBatches(operators.Operator, frozen=True):
 
     schema: pa.Schema
     method: str
+    unused: tuple[str, ...] = ()  # The fields that the batches leave out.
     starts_small: bool = False  # Start with small batches, because a later limit may need only a few rows.
 
     gives = "batches"  # The form of its output items.
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
-        for rows in operators.copied_chunks(items, starts_small=self.starts_small):
+        unused = set(self.unused)
+        used = [sys.intern(name) for name in self.schema.names if name not in unused]
+        for rows in operators.buffered_lists(copied_rows(items, used), starts_small=self.starts_small):
             try:
-                yield batch_of_rows(rows, self.schema)
+                yield batch_of_rows(rows, self.schema, unused=unused)
             except ColumnTypeError as error:
                 raise blame(Fatal(f"{self.method}: {error}"), rows[error.row]) from None
 

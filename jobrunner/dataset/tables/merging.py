@@ -51,7 +51,7 @@ from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.operators import Operator, copied_chunks
+from jobrunner.dataset.operators import Operator, buffered_lists
 from jobrunner.dataset.plan import HIDDEN_PREFIX
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
@@ -150,9 +150,8 @@ class NewRecords(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         table_columns = _known_columns()
         reader = _sequence_reader(self.rule)
-        for records in copied_chunks(items):
-            with _type_errors_as_fatal():
-                rows = row_values.capture_rows(records)
+        with _type_errors_as_fatal():
+            for rows in buffered_lists(map(row_values.capture_row, items)):
                 for name in list(reader.unseen):
                     reader.column(rows, name)
                 deletes = pa.nulls(len(rows))
@@ -164,7 +163,7 @@ class NewRecords(Operator, frozen=True):
                     converted = row_values.column_of(rows)
                 else:
                     converted = table_columns.convert_rows(rows)
-            yield _new_rows(converted, deletes, self.rule)
+                yield _new_rows(converted, deletes, self.rule)
 
 
 class NewBatches(NewRecords, frozen=True):

@@ -14,13 +14,14 @@ import pyarrow as pa
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import batch_of
 from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.object_reuse import copied_rows
 from jobrunner.data.columns.types import ColumnTypeError, field_error
 from jobrunner.data.formats.lakehouse.formats import planned_output
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.formats.values.text_types import TextParseError, infer_type, parse_texts
 from jobrunner.dataset.expressions.arrays import is_true
-from jobrunner.dataset.operators import Operator, copied_chunks
+from jobrunner.dataset.operators import Operator, buffered_lists
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
@@ -56,7 +57,7 @@ class RecordScreen(Operator, frozen=True):
                 marks.append(cursor.mark())
                 yield record
 
-        for records in copied_chunks(records_with_marks()):
+        for records in buffered_lists(copied_rows(records_with_marks())):
             mark_of = partial(_mark_of_record, marks, records)
             for part in self._valid_ranges(check, partial(check.records, records), len(records), mark_of):
                 yield from part

@@ -25,7 +25,7 @@ from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter, finis
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
-from jobrunner.data.columns.rows import capture_rows, capture_table
+from jobrunner.data.columns.rows import capture_row, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
 from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
@@ -115,7 +115,7 @@ class NamedRows:
             if type(row) is dict or not isinstance(row, pa.Table | pa.RecordBatch):
                 rows = self._rows[name]
                 try:
-                    rows += capture_rows((row,))
+                    rows.append(capture_row(row))
                 except ValueError:
                     with _name_output_in_errors(name), as_bad_output():
                         raise

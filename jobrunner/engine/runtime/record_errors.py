@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import copy_if_table
-from jobrunner.data.columns.object_reuse import defensive_copy, item_bytes
+from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
@@ -129,7 +129,7 @@ class ErrorGuard:
         """Return a copy of the record if it may be retried or kept, because the function may modify its argument."""
         if self._needs_original and type(record) is not TracedBatch:
             # The pickle of a slice would include the whole table.
-            return defensive_copy(copy_if_table(record))
+            return copy_if_mutable(copy_if_table(record))
         return record
 
     def pauses(self, tries: int) -> Iterator[float]:
@@ -141,14 +141,22 @@ class ErrorGuard:
             self._task.progress()
 
     def run(
-        self, function: UserFunction, calls: TimedCalls, apply: Application, records: Iterator[object]
+        self,
+        function: UserFunction,
+        calls: TimedCalls,
+        apply: Application,
+        records: Iterator[object],
+        *,
+        may_yield: bool = True,
     ) -> ResultGroups:
-        """Make all calls of a function that is not concurrent."""
+        """Make all calls of a function that is not concurrent. With `may_yield`, a call can fail after a result."""
 
         def results_of(call: Callable[..., Any], record: object) -> Iterable[Any]:
             return apply(call, iter((record,)))
 
-        if function.prefetch is None:
+        if function.prefetch is None and not may_yield and not self._repeats_calls:
+            yield from (self._streamed(partial(apply, call), group) for call, group in calls.runs(records))
+        elif function.prefetch is None:
             for call, group in calls.runs(records):
                 yield from self.each(partial(results_of, call), group)
         else:
@@ -161,6 +169,29 @@ class ErrorGuard:
                 else:
                     yield from self.each(partial(results_of, calls.call), group)
         yield from self.finish()
+
+    def _streamed(self, results_of_all: Results, records: Iterator[object]) -> Iterator[object]:
+        """Yield the results of calls that need not be held back. One loop makes all calls up to the next failure."""
+        in_call: list[object] = []
+
+        def arguments() -> Iterator[object]:
+            for record in records:
+                in_call.append(record if type(record) is str else self.original(record))
+                self._counts.records += 1
+                yield record
+                in_call.clear()
+                consecutive_failures.pop(self.policy.name, None)
+
+        while True:
+            try:
+                yield from results_of_all(arguments())
+                return
+            except Exception as error:
+                # An error between two calls comes from the code that produces the records.
+                if not in_call:
+                    raise
+                dropped = self._handle_failure(in_call.pop(), error)
+            yield from dropped
 
     def each(self, results_of: Results, records: Iterable[object]) -> ResultGroups:
         """Call a function that is not async for each record."""
@@ -276,6 +307,9 @@ class ErrorGuard:
         if error is None:
             consecutive_failures.pop(self.policy.name, None)
             return results
+        return self._handle_failure(original, error)
+
+    def _handle_failure(self, original: object, error: BaseException) -> Iterable[Any]:
         if not may_be_caused_by_record(error):
             raise error
         if self.policy.on_error == "fail":

@@ -211,7 +211,7 @@ def test_errors_of_neighbours_are_not_skipped(guarded: Any) -> None:
         with pytest.raises(jr.TaskError, match="cannot take 3"):
             failing.count(**HERE)
     with pytest.raises(jr.TaskError, match="map: "):
-        rows.map(guarded, on_error="skip", schema=pa.schema({"n": "bool"})).count(**HERE)
+        rows.map(guarded, on_error="skip", schema=pa.schema({"n": "bool"})).collect(**HERE)
 
 
 def test_dataset_that_is_used_twice_keeps_a_record_once() -> None:

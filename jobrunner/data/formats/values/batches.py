@@ -6,22 +6,21 @@ batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain, pairwise
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
-from jobrunner.data.columns.conversion import first_failure
+from jobrunner.data.columns.arrow import batch_of, binary_column, struct_of, text_column
+from jobrunner.data.columns.conversion import conform, first_failure
 from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import datetime_types, type_of
 from jobrunner.data.columns.object_reuse import is_pair, is_row
-from jobrunner.data.columns.rows import as_dict, column_of, plain_copy
+from jobrunner.data.columns.rows import as_dict, column_of, field_values, plain_copy, shared_fields
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.column_types import SCALE
@@ -38,17 +37,23 @@ class _TypeRun(NamedTuple):
     type: pa.DataType | None  # None if the run is the whole column. The type is then inferred on conversion.
 
 
-def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
+def batch_of_rows(rows: Sequence[Any], schema: pa.Schema, *, unused: Set[str] = frozenset()) -> pa.RecordBatch:
     """Convert dicts, dataclasses or pydantic models to a record batch of a declared schema. A missing field is null.
 
     Floats are rounded to a narrower float. Any other loss, or an unknown field, raises ColumnTypeError. Its message
-    names the field, and its `row` is the index of the first row that does not fit.
+    names the field, and its `row` is the index of the first row that does not fit. The `unused` fields of the schema
+    are left out, and their values are not checked.
     """
-    row_type = pa.struct(list(schema))
+    row_type = pa.struct([field for field in schema if field.name not in unused])
 
     def convert(start: int, end: int) -> pa.Array:
         try:
-            return column_of(list(map(as_dict, rows[start:end])), row_type)
+            dicts = [row if type(row) is dict else as_dict(row) for row in rows[start:end]]
+            if not unused or not set(schema.names).issuperset(chain.from_iterable(dicts)):
+                return column_of(dicts, pa.struct(list(schema)))
+
+            columns = {each.name: column_of(field_values(dicts, each.name), each.type, each.name) for each in row_type}
+            return conform(struct_of(columns, len(dicts)), row_type)
         except ColumnTypeError as error:
             error.row = start
             raise
@@ -123,12 +128,8 @@ def _batches_of_columns(
 
 
 def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequence[object]]:
-    names = list(records[0]) if records else []
-    if names and set(map(len, records)) == {len(names)}:
-        try:
-            return {name: list(map(itemgetter(name), records)) for name in names}
-        except KeyError:
-            pass
+    if records and (fields := shared_fields(records)):
+        return dict(fields)
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
 
 
