@@ -6,7 +6,7 @@
     functions         one record for each function, with its kernel and its properties
       arithmetic, mathematics, comparisons, casts, hashing, calls   the kernels
       text, parsing, formatting, times, nested                      those of `.str`, `.dt`, `.list` and `.map`
-      time_scanner                                                  the reader of `strptime` formats
+      directives, time_scanner, single_times                        time formats, and their readers
       arrays, exact_numbers, constants, zones                       the representations of operands
     frames            columns and tables as pandas, Polars or NumPy, for the user's functions
     errors            the exceptions for type mismatches and for rows that fail

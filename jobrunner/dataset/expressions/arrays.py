@@ -184,10 +184,17 @@ def _convert_in_pieces(convert: Callable[[pa.Array], pa.Array], array: pa.Array)
 
 
 @fallback_time.measuring()
-def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.DTypeLike) -> Numbers:
+def map_distinct(
+    array: pa.Array,
+    convert: Callable[[Any], object],
+    dtype: npt.DTypeLike,
+    *,
+    none_on: tuple[type[Exception], ...] = (),
+) -> Numbers:
     """Call a Python function once for each distinct value, and return the result for each row, or 0 for a null.
 
     Raises NoResult for the first row for which the function raises ValueError or OverflowError.
+    The errors in `none_on` give None instead, so they need the dtype `object`.
     """
     # The dictionary is in order of first occurrence.
     encoded = array.dictionary_encode()
@@ -200,6 +207,8 @@ def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.D
     for index, value in enumerate(python_values(encoded.dictionary)):
         try:
             results.append(convert(value))
+        except none_on:
+            results.append(None)
         except (ValueError, OverflowError) as error:
             reasons[index] = str(error)
     if reasons:

@@ -66,7 +66,6 @@ _EXACT_DIGITS = {16: 3, 32: 6, 64: 15}
 # A string can be cast to a type family only if it matches the family's pattern.
 _CASTABLE_PATTERNS = {
     **dict.fromkeys(NUMBERS, r"[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan.*|inf.*)"),
-    **dict.fromkeys(MOMENTS, r"\d{4}.*"),  # Dates and timestamps.
     Family.BOOL: "true|false|0|1",
 }
 _NESTED_FAMILIES = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
@@ -109,6 +108,8 @@ def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
         items = _cast_or_null(to_plain(array.flatten()), data_type.value_type)
         array = with_child_arrays(array, pa.large_list(items.type), [items])
 
+    if family(array.type) is Family.TEXT and family(data_type) in MOMENTS:
+        return _from_text(array, data_type, strict=False)
     if family(array.type) is Family.TEXT and family(data_type) in _CASTABLE_PATTERNS:
         array = only_matching(pc.ascii_trim_whitespace(array), f"(?is)^({_CASTABLE_PATTERNS[family(data_type)]})$")
     return convert_or_null(partial(cast, type=data_type), array)
@@ -200,7 +201,8 @@ def _to_text(array: pa.Array) -> pa.Array:
         return text_column([None if value is None else format(value) for value in convert_rows(python_values, array)])
 
 
-def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
+def _from_text(strings: pa.Array, data_type: pa.DataType, *, strict: bool = True) -> pa.Array:
+    """Parse text. `strict` applies only to dates and timestamps."""
     target = family(data_type)
     valid = validity(strings)
     if target is not Family.BYTES:
@@ -217,9 +219,9 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
         return _to_floats(floats, data_type)
 
     if target is Family.DATE:
-        return cast(to_date(strings, format=None), type=data_type)
+        return cast(to_date(strings, format=None, strict=strict), type=data_type)
     if target in MOMENTS:
-        return parse_timestamps(strings, data_type)
+        return parse_timestamps(strings, data_type, strict=strict)
 
     if target is Family.TIME:
         moments = concatenated_texts("1970-01-01 ", full_matches(strings, ISO_TIME).cast(pa.string()))

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Mask, array_of, stored, validity
 from jobrunner.data.columns.types import Family, family, unscaled_range
-from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true, map_distinct
+from jobrunner.dataset.expressions.arrays import Numbers, both_valid, fail_where, is_true, map_distinct
 
 INT64_MAX = 2**63 - 1
 
@@ -100,17 +100,29 @@ def scaled_integers(units: Numbers, scale: int, valid: Mask | None) -> ScaledInt
     return ScaledIntegers(units.astype(np.int64, copy=False), scale, bound, valid)
 
 
-def with_python_rest(converted: ScaledIntegers, array: pa.Array, convert: Callable[[Any], int]) -> ScaledIntegers:
+def with_python_rest(
+    converted: ScaledIntegers,
+    array: pa.Array,
+    convert: Callable[[Any], int],
+    *,
+    null_on: tuple[type[ValueError], ...] = (),
+) -> ScaledIntegers:
     """Complete what a kernel has made of `array`: call `convert` for the values that it has left null.
 
-    Raises NoResult for the first row for which `convert` raises ValueError.
+    Raises NoResult for the first row for which `convert` raises ValueError, except that `null_on` gives null.
     """
     valid = validity(array)
     if converted.valid is None or (converted.valid if valid is None else converted.valid[valid]).all():
         return msgspec.structs.replace(converted, valid=valid)
 
     rest = array.take(array_of(np.arange(len(array)), pa.int64(), ~converted.valid))
-    units = np.where(converted.valid, converted.units, map_distinct(rest, convert, object))
+    results = map_distinct(rest, convert, object, none_on=null_on)
+    if null_on:
+        has_result = np.not_equal(results, np.array(None))
+        results[~has_result] = 0
+        valid = both_valid(valid, has_result, len(array))
+
+    units = np.where(converted.valid, converted.units, results)
     return scaled_integers(units, converted.scale, valid)
 
 

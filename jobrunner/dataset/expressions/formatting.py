@@ -3,8 +3,6 @@
 Arrow formats whole seconds of local time. It has no directive for fractions, and its zones end in 2037.
 """
 
-import re
-
 import numpy as np
 import pyarrow as pa
 
@@ -13,20 +11,22 @@ from jobrunner.data.columns.texts import concatenated_texts
 from jobrunner.data.columns.types import Family, family
 from jobrunner.data.columns.utc_offsets import DAY_S
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where
+from jobrunner.dataset.expressions.directives import (
+    DIRECTIVES,
+    NANOSECOND_DIGITS,
+    FractionDirective,
+    OffsetDirective,
+    split_format,
+)
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import to_exact
 from jobrunner.dataset.expressions.times import SECOND_NS, as_dates_or_timestamps, floor_ticks, local_ticks, tick_ns
 from jobrunner.support.system.imports import pc
 
-_TOKEN = re.compile(r"%[-.:]?\d?.?|[^%]+", re.DOTALL)
-_SHORTHANDS = {"%T": "%H:%M:%S", "%R": "%H:%M"}
-_DATE_DIRECTIVE = re.compile(r"%(-?[YymdejUWGVuw]|[aAbBFD])")
-_FRACTION_DIRECTIVE = re.compile(r"%(\.?)([369]?)f")
 # For each directive of the clock: the seconds in one of its steps, and the number of steps after which it repeats.
 _CLOCK_STEPS = {"H": (3_600, 24), "I": (3_600, 24), "p": (3_600, 24), "M": (60, 60), "S": (1, 60)}
 _FIRST_S = -62_135_596_800  # The start of the year 1.
 _LAST_S = 253_402_300_799  # The end of the year 9999.
-_DIRECTIVES = "%Y %y %m %b %B %d %e %j %a %A %u %w %U %W %G %V %F %D %H %I %p %M %S %T %R %.f %3f %6f %9f %z %:z %%"
 
 
 def strftime(array: pa.Array, *, format: str) -> pa.Array:
@@ -39,32 +39,27 @@ def strftime(array: pa.Array, *, format: str) -> pa.Array:
     fail_where((local.units < _FIRST_S) | (local.units > _LAST_S), local.valid, "the year is not from 1 to 9999")
     seconds = local.units.astype(np.int64, copy=False)
 
-    expanded = "".join(_SHORTHANDS.get(token, token) for token in _TOKEN.findall(format))
-    pieces = [_formatted_token(token, array, seconds) for token in _TOKEN.findall(expanded)]
+    pieces = [_formatted_token(token, array, seconds) for token in split_format(format)]
     empty_or_null = text_column([""]).take(array_of(np.zeros(len(array), np.int32), pa.int32(), local.valid))
     return concatenated_texts(empty_or_null, *pieces)
 
 
 def _formatted_token(token: str, array: pa.Array, seconds: Numbers) -> pa.Array | str:
-    if token == "%%" or not token.startswith("%"):
-        return token.removeprefix("%")
+    directive = DIRECTIVES.get(token)
+    if directive is None:
+        return token
+    if isinstance(directive, FractionDirective):
+        return _formatted_fraction(array, directive)
+    if isinstance(directive, OffsetDirective):
+        return _formatted_offset(array, seconds, separator=directive.separator)
 
-    if _DATE_DIRECTIVE.fullmatch(token):
-        if family(array.type) is Family.TIME:
-            raise Mismatch(f"a time of day has no {token}")
-        return _formatted_seconds(seconds // DAY_S * DAY_S, token)
-
-    if token.lstrip("%-") in _CLOCK_STEPS:
-        step, count = _CLOCK_STEPS[token[-1]]
+    if directive.field in _CLOCK_STEPS:
+        step, count = _CLOCK_STEPS[directive.field]
         return _formatted_seconds(seconds // step % count * step, token)
 
-    if fraction := _FRACTION_DIRECTIVE.fullmatch(token):
-        return _formatted_fraction(array, point=fraction[1], places=int(fraction[2] or 0))
-
-    if token in ("%z", "%:z"):
-        return _formatted_offset(array, seconds, separator=token[1:-1])
-
-    raise Mismatch(f"the format has the unknown directive {token}; use {_DIRECTIVES}")
+    if family(array.type) is Family.TIME:
+        raise Mismatch(f"a time of day has no {token}")
+    return _formatted_seconds(seconds // DAY_S * DAY_S, token)
 
 
 def _formatted_seconds(seconds: Numbers, format: str) -> pa.Array:
@@ -76,14 +71,14 @@ def _formatted_seconds(seconds: Numbers, format: str) -> pa.Array:
     return texts.take(encoded.indices)
 
 
-def _formatted_fraction(array: pa.Array, *, point: str, places: int) -> pa.Array:
+def _formatted_fraction(array: pa.Array, directive: FractionDirective) -> pa.Array:
     unit_ns = min(tick_ns(array.type), SECOND_NS)
     nanoseconds = (to_exact(array).units % (SECOND_NS // unit_ns) * unit_ns).astype(np.int64)
 
     # A leading 1 keeps the zeros after it, and then makes way for the point.
-    numbers = (SECOND_NS + nanoseconds) // 10 ** (9 - (places or 9))
-    texts = pc.binary_replace_slice(number_column(numbers).cast(pa.string()), 0, 1, point)
-    if point and not places:
+    numbers = (SECOND_NS + nanoseconds) // 10 ** (NANOSECOND_DIGITS - directive.places)
+    texts = pc.binary_replace_slice(number_column(numbers).cast(pa.string()), 0, 1, "." if directive.has_point else "")
+    if directive.is_trimmed:
         return pc.replace_substring_regex(texts, r"\.?(000)+$", "")
     return texts
 

@@ -116,15 +116,10 @@ def suggest_names(name: str, names: Sequence[str]) -> str:
 # --- kernels without a module of their own ---------------------------------------------------------------------------
 
 
-def _parser(parse: Callable[..., pa.Array], *, required: str) -> Callable[..., pa.Array]:
-    """Give a kernel the option `strict`. All text that it can parse has a match of the pattern `required`."""
-
-    def kernel(array: pa.Array, *, strict: bool = True, **options: object) -> pa.Array:
-        if strict:
-            return parse(array, **options)
-        return convert_or_null(partial(parse, **options), text.only_matching(text.as_text(array), required))
-
-    return kernel
+def _json_decode(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
+    if strict:
+        return nested.json_decode(array, type=type)
+    return convert_or_null(partial(nested.json_decode, type=type), text.only_matching(text.as_text(array), r"\S"))
 
 
 def _list_contains(invocation: Invocation, array: pa.Array, item: pa.Array) -> pa.Array:
@@ -315,9 +310,9 @@ FUNCTIONS = {
     "str.split": ExpressionFunction(text.split),
     "str.len_chars": ExpressionFunction(text.len_chars, can_fail=False),
     "str.slice": ExpressionFunction(text.slice_chars, can_fail=False),
-    "str.to_date": ExpressionFunction(_parser(parsing.to_date, required=r"\pN")),
-    "str.to_datetime": ExpressionFunction(_parser(parsing.to_datetime, required=r"\pN")),
-    "str.json_decode": ExpressionFunction(_parser(nested.json_decode, required=r"\S")),
+    "str.to_date": ExpressionFunction(parsing.to_date),
+    "str.to_datetime": ExpressionFunction(parsing.to_datetime),
+    "str.json_decode": ExpressionFunction(_json_decode),
     "concat_str": ExpressionFunction(nested.concat_str),
     "dt.year": ExpressionFunction(times.year, can_fail=False, is_monotonic=True),
     "dt.month": ExpressionFunction(times.month, can_fail=False),

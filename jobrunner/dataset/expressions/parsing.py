@@ -1,12 +1,11 @@
 """Parsing text as dates and timestamps. A wrong type or format raises Mismatch, and an invalid row NoResult.
 
-Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. Arrow
-gets only ISO 8601 text that a pattern shows to be valid, `time_scanner.py` reads formats, and Python the other rows.
+`single_times.py` defines the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. It gets
+the rows that two faster readers leave: Arrow, for ISO 8601 that a pattern shows to be valid, and `time_scanner.py`.
+Unless `strict`, text that is no time becomes null. A valid time that the result cannot hold always fails.
 """
 
-import re
-from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 
 import numpy as np
@@ -14,6 +13,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Mask, integers_of
 from jobrunner.dataset.expressions.arrays import Numbers, is_true
+from jobrunner.dataset.expressions.directives import DIRECTIVES, fields_in, split_format
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import (
     ScaledIntegers,
@@ -23,7 +23,8 @@ from jobrunner.dataset.expressions.exact_numbers import (
     to_exact,
     with_python_rest,
 )
-from jobrunner.dataset.expressions.text import as_text, full_matches
+from jobrunner.dataset.expressions.single_times import CUT_DIGITS, NotATime, read_in_format, read_iso
+from jobrunner.dataset.expressions.text import as_text, full_matches, only_matching
 from jobrunner.dataset.expressions.time_scanner import scan_times
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import unique_offsets, zone_named
@@ -35,49 +36,55 @@ _DAY_OF_ANY_YEAR = r"(0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30
 _ISO_DATE = rf"[1-9]\d(\d\d-({_DAY_OF_ANY_YEAR})|(0[48]|[2468][048]|[13579][26])-02-29)"
 ISO_TIME = r"([01]\d|2[0-3]):[0-5]\d(:[0-5]\d(\.\d{1,6})?)?"
 _ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3])(:?[0-5]\d)?)"
-_BELOW_MICROSECONDS = re.compile(r"[.,]\d{6}(\d+)")
-
-# Python would misread the fraction as seconds.
-_FRACTIONAL_HOUR_OR_MINUTE = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")
-
-_TOKEN = re.compile(r"%[.:]?.|.", re.DOTALL)
-_SHORTHANDS = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%.f": ".%f", "%:z": "%z"}
-_DIRECTIVES = frozenset(f"%{letter}" for letter in "aAwdbBmyYHIpMSfzjUWGuV%")
-_WEEKDAYS = frozenset({"%a", "%A", "%w", "%u"})
 
 
-def to_date(array: pa.Array, *, format: str | None) -> pa.Array:
-    strings = as_text(array)
-    if format is None:
-        days = with_python_rest(to_exact(full_matches(strings, _ISO_DATE).cast(pa.date32())), strings, _iso_day)
+def to_date(array: pa.Array, *, format: str | None, strict: bool = True) -> pa.Array:
+    strings = _candidates(array, strict=strict)
+    tokens = None if format is None else _tokens(format)
+    if tokens is None:
+        days = to_exact(full_matches(strings, _ISO_DATE).cast(pa.date32()))
     else:
-        tokens = _tokens(format)
         times = scan_times(strings, tokens)
-        scanned = scaled_integers(times.days, 0, times.is_valid)
-        days = with_python_rest(scanned, strings, lambda text: _day_number(_strptime(text, tokens)))
+        days = scaled_integers(times.days, 0, times.is_valid)
+
+    days = with_python_rest(days, strings, partial(_day_number, tokens=tokens), null_on=() if strict else (NotATime,))
     return as_array(exact_array(days, pa.date32()))
 
 
-def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None) -> pa.Array:
-    if time_zone is None and format is not None and "%z" in _tokens(format):
+def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None, strict: bool = True) -> pa.Array:
+    if time_zone is None and format is not None and "z" in fields_in(_tokens(format)):
         time_zone = "UTC"
-    return parse_timestamps(as_text(array), pa.timestamp("us", time_zone), format)
+    return parse_timestamps(array, pa.timestamp("us", time_zone), format, strict=strict)
 
 
-def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str | None = None) -> pa.Array:
+def parse_timestamps(
+    array: pa.Array, data_type: pa.TimestampType, format: str | None = None, *, strict: bool = True
+) -> pa.Array:
     """Parse strings in `format`, by default ISO 8601. A time without an offset is local to the type's zone."""
     if data_type.tz:
         zone_named(data_type.tz)  # Raises Mismatch for an unknown zone.
-    ticks, source_ns, is_local = _parse(strings, format, allows_offsets=bool(data_type.tz))
+
+    strings = _candidates(array, strict=strict)
+    ticks, source_ns, is_local = _parse(strings, format, allows_offsets=bool(data_type.tz), strict=strict)
     if data_type.tz and is_local.any():
         per_second = SECOND_NS // source_ns
         offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(data_type.tz))
         shifts = np.where(is_local, offsets * per_second, 0)
         ticks = scaled_integers(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
-    return as_array(exact_array(convert_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type)), data_type))
+
+    fix = f"{CUT_DIGITS}, or cast() ISO 8601 to a timestamp in nanoseconds"
+    ticks = convert_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type), fix=fix)
+    return as_array(exact_array(ticks, data_type))
 
 
-def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
+def _candidates(array: pa.Array, *, strict: bool) -> pa.Array:
+    """Return the text to parse. Rejecting placeholders such as "n/a" in bulk keeps their batch on the fast path."""
+    return as_text(array) if strict else only_matching(as_text(array), r"\pN")
+
+
+def _parse(
+    strings: pa.Array, format: str | None, *, allows_offsets: bool, strict: bool
+) -> tuple[ScaledIntegers, int, Mask]:
     """Return the times since 1970, the length of their unit in nanoseconds, and a mask of the local (non-UTC) times."""
     tokens = None if format is None else _tokens(format)
     if tokens is None:
@@ -85,7 +92,7 @@ def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tu
     else:
         times = scan_times(strings, tokens)
         microseconds = times.microseconds
-        is_local = times.is_valid & ("%z" not in tokens)
+        is_local = times.is_valid & ("z" not in fields_in(tokens))
         has_offset = times.is_valid & ~is_local & allows_offsets
 
     ticks = scaled_integers(microseconds, 0, is_local | has_offset)
@@ -94,7 +101,7 @@ def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tu
 
     parsed = scaled_integers(ticks.times(2 * _MICROSECOND_NS).units + is_local, 0, ticks.valid)
     parse = partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets)
-    flagged = with_python_rest(parsed, strings, parse)
+    flagged = with_python_rest(parsed, strings, parse, null_on=() if strict else (NotATime,))
     return scaled_integers(flagged.units >> 1, 0, flagged.valid), 1, (flagged.units & 1).astype(np.bool_)
 
 
@@ -111,16 +118,8 @@ def _parse_iso(strings: pa.Array, *, allows_offsets: bool) -> tuple[Numbers, Mas
 
 def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_offsets: bool) -> int:
     """Return `nanoseconds since 1970 << 1 | is_local`, where a local time has no UTC offset. Raises ValueError."""
-    extra_ns = 0
-    if tokens is not None:
-        moment = _strptime(text, tokens)
-    else:
-        moment = _iso_datetime(text)
-        # Python's parser drops these digits.
-        if digits := _BELOW_MICROSECONDS.search(text):
-            if digits[1][3:].strip("0"):
-                raise ValueError("the text has digits below a nanosecond")
-            extra_ns = int(digits[1][:3].ljust(3, "0"))
+    written = read_iso(text) if tokens is None else read_in_format(text, tokens)
+    moment = written.moment
     is_local = moment.tzinfo is None
     if is_local:
         since_epoch = moment - _EPOCH
@@ -128,68 +127,33 @@ def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_of
         since_epoch = moment - _EPOCH.replace(tzinfo=UTC)
     else:
         raise ValueError('the text has an offset, but the result has no zone; use .str.to_datetime(time_zone="UTC")')
-    return 2 * (since_epoch // _MICROSECOND * _MICROSECOND_NS + extra_ns) + is_local
+    return 2 * (since_epoch // _MICROSECOND * _MICROSECOND_NS + written.nanoseconds()) + is_local
 
 
-def _iso_datetime(text: str) -> datetime:
-    if not _FRACTIONAL_HOUR_OR_MINUTE.search(text):
-        with suppress(ValueError):
-            return datetime.fromisoformat(text)
-    raise ValueError("the text is not a valid time in ISO 8601; for another format, pass it to .str.to_datetime()")
-
-
-def _iso_day(text: str) -> int:
-    try:
-        return _day_number(date.fromisoformat(text))
-    except ValueError:
-        raise ValueError(
-            "the text is not a valid date in ISO 8601; for another format, pass it to .str.to_date()"
-        ) from None
-
-
-def _day_number(day: date) -> int:
-    return day.toordinal() - _EPOCH.toordinal()
+def _day_number(text: str, *, tokens: tuple[str, ...] | None) -> int:
+    written = read_iso(text) if tokens is None else read_in_format(text, tokens)
+    if tokens is None and len(text.strip()) > len("2026-01-31"):
+        raise ValueError("the text has a time of day; use .str.to_datetime().dt.date()")
+    return written.moment.toordinal() - _EPOCH.toordinal()
 
 
 @lru_cache(maxsize=256)
 def _tokens(format: str) -> tuple[str, ...]:
-    """Split a format into directives and characters. Refuse it if Python would ignore or guess part of the date."""
-    expanded = "".join(_SHORTHANDS.get(token, token) for token in _TOKEN.findall(format))
-    tokens = tuple(_TOKEN.findall(expanded))
-    directives = [token for token in tokens if token.startswith("%") and token != "%%"]
-    for directive in directives:
-        if directive not in _DIRECTIVES:
-            raise Mismatch(
-                f"the format has the unknown directive {directive}; "
-                f"use {' '.join(sorted([*_DIRECTIVES, *_SHORTHANDS]))}"
-            )
-        if directives.count(directive) > 1:
-            raise Mismatch(f"the format has {directive} twice; %m is the month, and %M the minute")
+    """Split a format into directives and characters. Refuse it if part of the date would be ignored or guessed."""
+    tokens = split_format(format)
+    for token in tokens:
+        if token in DIRECTIVES and tokens.count(token) > 1:
+            raise Mismatch(f"the format has {token} twice; %m is the month, and %M the minute")
 
-    present = set(directives)
-    if not present & {"%Y", "%y", "%G"}:
+    fields = fields_in(tokens)
+    if not fields & {"Y", "y", "G"}:
         raise Mismatch("the format has no year; add %Y")
-    if ("%I" in present) != ("%p" in present):
+    if ("I" in fields) != ("p" in fields):
         raise Mismatch("the format needs %I and %p together, or else %H")
-    if ("%G" in present) != ("%V" in present):
+    if ("G" in fields) != ("V" in fields):
         raise Mismatch("the format needs %G and %V together for an ISO week")
-    if present & {"%U", "%W", "%V"} and not present & _WEEKDAYS:
+    if fields & {"U", "W", "V"} and "u" not in fields:
         raise Mismatch("the format has a week but no weekday; add %u, and a day to the text")
-    if "%d" in present and not present & {"%m", "%b", "%B"}:
+    if "d" in fields and "m" not in fields:
         raise Mismatch("the format has a day but no month; %m is the month, and %M the minute")
     return tokens
-
-
-def _strptime(text: str, tokens: tuple[str, ...]) -> datetime:
-    """Parse a time. Raises ValueError, also for a day or week beyond its year, which Python would roll over."""
-    moment = datetime.strptime(text, "".join(tokens))
-    for directive in ("%j", "%V", "%U", "%W"):
-        if directive in tokens:
-            numbers = [number.lstrip("0") for number in re.findall(r"\d+", text)]
-            formatted = moment.strftime(directive)
-            year = str(moment.isocalendar().year if directive == "%V" else moment.year)
-            if "%y" in tokens:
-                year = year[-2:]
-            if year not in text or not (formatted in text or formatted.lstrip("0") in numbers):
-                raise ValueError("the year has no such day or week")
-    return moment

@@ -1,12 +1,10 @@
-"""Reading a whole column of times in a `strptime` format, with one cursor for each row.
+"""Reading a whole column of times in a format, with one cursor for each row.
 
-Each directive takes the longest text that it can, which is also the first choice of Python's `strptime`. So a row that
-is valid here has the same value there. Python must decide all other rows, because it would try further choices.
+Each directive takes the longest text that it can, which is also the first choice of `single_times.py`. So a row that
+is valid here has the same value there. That module must decide all other rows, because it tries further choices.
 """
 
-import calendar
 from collections.abc import Sequence
-from datetime import time
 from itertools import groupby
 from typing import NamedTuple
 
@@ -17,29 +15,21 @@ from jobrunner.data.columns.arrow import Bytes, Mask, binary_contents
 from jobrunner.data.columns.texts import concatenated_texts
 from jobrunner.data.columns.utc_offsets import DAY_S
 from jobrunner.dataset.expressions.arrays import Numbers, is_true
+from jobrunner.dataset.expressions.directives import (
+    DIRECTIVES,
+    FIRST_TWO_DIGIT_YEAR,
+    NANOSECOND_DIGITS,
+    FractionDirective,
+    NameDirective,
+    NumberDirective,
+    OffsetDirective,
+)
 from jobrunner.dataset.expressions.times import days_of_months
 
-_FRACTION_DIGITS = 6
 _LOWER_CASE_BIT = 0x20
-_FIRST_TWO_DIGIT_YEAR = 1969
-
-
-class _Field(NamedTuple):
-    digits_min: int
-    digits_max: int
-    least: int
-    greatest: int
-
-
-_FIELDS = {
-    "%Y": _Field(4, 4, least=1, greatest=9999),
-    "%m": _Field(1, 2, least=1, greatest=12),
-    "%d": _Field(1, 2, least=1, greatest=31),
-    "%H": _Field(1, 2, least=0, greatest=23),
-    "%I": _Field(1, 2, least=1, greatest=12),
-    "%M": _Field(1, 2, least=0, greatest=59),
-    "%S": _Field(1, 2, least=0, greatest=59),
-}
+_OFFSET_HOURS = NumberDirective("H", least=0, greatest=23, digits_min=2)
+_OFFSET_MINUTES = NumberDirective("M", least=0, greatest=59, digits_min=2)
+_DEFAULTS = {"Y": 1970, "m": 1, "d": 1, "H": 0, "M": 0, "S": 0}
 
 
 class ScannedTimes(NamedTuple):
@@ -49,55 +39,53 @@ class ScannedTimes(NamedTuple):
 
 
 def scan_times(strings: pa.Array, tokens: Sequence[str]) -> ScannedTimes:
-    """Read the strings that plainly match a format, which is split into directives and single characters."""
+    """Read the strings that plainly match the result of `split_format`."""
     scanner = _Scanner(strings)
-    fields = {token: np.full(len(strings), field.least) for token, field in _FIELDS.items()}
+    fields: dict[str, Numbers] = {}
     for token, repeats in groupby(tokens):
         # Several spaces in a format mean the same as one.
         for _ in [token] if token == " " else repeats:
             fields |= _read_token(scanner, token)
+
+    # Weeks and days of the year are rare.
+    scanner.require(fields.keys().isdisjoint("jUWV"))
     is_valid = scanner.finish()
 
-    if "%I" in tokens:
-        fields["%H"] = fields["%I"] % 12 + 12 * fields["%p"]
-        is_valid &= "%H" not in tokens
+    if "y" in fields:
+        fields.setdefault("Y", FIRST_TWO_DIGIT_YEAR + (fields["y"] - FIRST_TWO_DIGIT_YEAR) % 100)
+    if "I" in fields:
+        fields.setdefault("H", fields["I"] % 12 + 12 * (fields["p"] - 1))
+    fields |= {name: np.full(len(strings), value) for name, value in _DEFAULTS.items() if name not in fields}
 
-    months = (fields["%Y"] - 1970) * 12 + fields["%m"] - 1
-    days = days_of_months(months) + fields["%d"] - 1
-    is_valid &= days < days_of_months(months + 1)
+    months = (fields["Y"] - 1970) * 12 + fields["m"] - 1
+    days = days_of_months(months) + fields["d"] - 1
+    is_valid &= (days < days_of_months(months + 1)) & (fields["S"] < 60)
 
-    seconds = days * DAY_S + fields["%H"] * 3_600 + fields["%M"] * 60 + fields["%S"] - fields.get("%z", 0)
-    return ScannedTimes(days, seconds * 10**_FRACTION_DIGITS + fields.get("%f", 0), is_valid)
+    microseconds, nanoseconds = np.divmod(fields.get("f", 0), 1_000)
+    seconds = days * DAY_S + fields["H"] * 3_600 + fields["M"] * 60 + fields["S"] - fields.get("z", 0)
+    return ScannedTimes(days, seconds * 1_000_000 + microseconds, is_valid & (nanoseconds == 0))
 
 
 def _read_token(scanner: "_Scanner", token: str) -> dict[str, Numbers]:
     """Advance past one token, and return the field that it gives, if any."""
-    match token:
-        case _ if token in _FIELDS:
-            return {token: scanner.number(_FIELDS[token])}
-        case "%y":
-            years = scanner.number(_Field(2, 2, least=0, greatest=99))
-            return {"%Y": _FIRST_TWO_DIGIT_YEAR + (years - _FIRST_TWO_DIGIT_YEAR) % 100}
-        case "%b" | "%B":
-            return {"%m": 1 + scanner.name((calendar.month_abbr if token == "%b" else calendar.month_name)[1:])}
-        case "%p":
-            return {token: scanner.name([time(hour).strftime("%p") for hour in (1, 13)])}
-        case "%f":
-            return {token: scanner.fraction()}
-        case "%z":
-            return {token: scanner.offset()}
-        case "%a" | "%A":
-            # Python ignores the weekday too, unless the format has a week.
-            scanner.name(list(calendar.day_abbr if token == "%a" else calendar.day_name))
-        case " ":
-            # A second space may pad the day, as in "Jan  5".
-            scanner.require(scanner.skip(ord(" ")))
-            scanner.skip(ord(" "))
-        case _ if len(token) == 1 or token == "%%":
-            for code in token[0].encode():
-                scanner.require(scanner.skip(code))
-        case _:
-            scanner.require(False)
+    match directive := DIRECTIVES.get(token):
+        case NumberDirective():
+            if token == "%e":
+                scanner.skip(ord(" "))
+            return {directive.field: scanner.number(directive)}
+        case NameDirective():
+            return {directive.field: 1 + scanner.name(directive.names)}
+        case FractionDirective():
+            return {directive.field: scanner.fraction(directive)}
+        case OffsetDirective():
+            return {directive.field: scanner.offset()}
+
+    for code in token.encode():
+        scanner.require(scanner.skip(code))
+
+    # A second space may pad the day, as in "Jan  5".
+    if token == " ":
+        scanner.skip(ord(" "))
     return {}
 
 
@@ -128,7 +116,7 @@ class _Scanner:
         self._positions += is_there
         return is_there
 
-    def number(self, field: _Field) -> Numbers:
+    def number(self, field: NumberDirective) -> Numbers:
         values = np.zeros(len(self._positions), np.int32)
         for place in range(field.digits_max):
             # Bytes below "0" wrap around.
@@ -142,16 +130,19 @@ class _Scanner:
         self.require((values >= field.least) & (values <= field.greatest))
         return values.astype(np.int64)
 
-    def fraction(self) -> Numbers:
-        """Read the digits after a decimal point, as microseconds."""
+    def fraction(self, directive: FractionDirective) -> Numbers:
+        """Read a fraction of a second, as nanoseconds."""
+        is_expected = self.skip(ord(".")) if directive.has_point else True
         starts = self._positions.copy()
-        values = self.number(_Field(1, _FRACTION_DIGITS, least=0, greatest=10**_FRACTION_DIGITS))
-        values *= 10 ** (_FRACTION_DIGITS - (self._positions - starts))
+        values = self.number(NumberDirective("f", least=0, greatest=10**directive.places - 1, digits_min=0))
+
+        digits = self._positions - starts
+        self.require((digits > 0) == is_expected)
+        values *= 10 ** (NANOSECOND_DIGITS - digits)
         return values
 
     def name(self, names: Sequence[str]) -> Numbers:
-        """Read one of the locale's names in any case, and return its index."""
-        self.require(all(name.isascii() and name.isalpha() for name in names) and len(set(names)) == len(names))
+        """Read one of the names in any case, and return its index."""
         codes = [name.lower().encode() for name in names]
         letters = [self._peek(distance) | _LOWER_CASE_BIT for distance in range(max(map(len, codes)))]
 
@@ -174,11 +165,11 @@ class _Scanner:
         is_west = self._peek() == ord("-")
         self.require(is_west | (self._peek() == ord("+")))
         self._positions += 1
-        hours = self.number(_Field(2, 2, least=0, greatest=23))
+        hours = self.number(_OFFSET_HOURS)
         self.skip(ord(":"))
-        seconds = hours * 3_600 + self.number(_Field(2, 2, least=0, greatest=59)) * 60
+        seconds = hours * 3_600 + self.number(_OFFSET_MINUTES) * 60
 
-        # Python would read a further colon or digit as the offset's seconds.
+        # A further colon or digit may start the offset's seconds.
         self.require((self._peek() < ord("0")) | (self._peek() > ord(":")))
 
         self._positions = np.where(is_utc, after_utc, self._positions)

@@ -23,7 +23,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     scaled_integers,
     to_exact,
 )
-from jobrunner.dataset.expressions.zones import first_offsets, unique_offsets, zone_named
+from jobrunner.dataset.expressions.zones import first_offsets, zone_named
 
 SECOND_NS = 10**9
 DAY_NS = DAY_S * SECOND_NS
@@ -53,11 +53,13 @@ def common_unit(*data_types: pa.DataType) -> str:
     return "us"
 
 
-def convert_ticks(ticks: ScaledIntegers, *, source_ns: int, target_ns: int) -> ScaledIntegers:
+def convert_ticks(
+    ticks: ScaledIntegers, *, source_ns: int, target_ns: int, fix: str = "use .dt.date() or .dt.truncate() first"
+) -> ScaledIntegers:
     """Convert ticks of `source_ns` nanoseconds to ticks of `target_ns`. Raises NoResult if digits would be lost."""
     if source_ns >= target_ns:
         return ticks.times(source_ns // target_ns)
-    reason = "the result's unit is too coarse for the value; use .dt.date() or .dt.truncate() first"
+    reason = f"the result's unit is too coarse for the value's last digits; {fix}"
     return ticks.divided(target_ns // source_ns, reason)
 
 
@@ -319,5 +321,5 @@ def _moved_in_calendar(array: pa.Array, *, months: int, days: int) -> ScaledInte
     if family(array.type) is not Family.INSTANT:
         return moved
 
-    offsets = unique_offsets(_seconds(moved, array.type), moved.valid, zone_named(array.type.tz))
+    offsets = first_offsets(_seconds(moved, array.type), zone_named(array.type.tz))
     return _add_seconds(moved, -offsets, array.type)

@@ -153,6 +153,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         """Convert to a pyarrow `type` or its alias, such as "int32".
 
         A value that is invalid or would lose digits fails the job, or with `strict=False` becomes None.
+        Text that is a valid date or timestamp never becomes None, as in `str.to_datetime`.
 
         Examples:
             >>> jr.from_items([{"s": "42"}]).select(x=jr.col("s").cast("int32")).collect()
@@ -904,7 +905,7 @@ class TextMethods(_Methods, frozen=True, eq=False):
         return self._call(name, type=parse_type(name, type), **_strictness(name, strict))
 
     def to_date(self, format: str | None = None, *, strict: bool = True) -> Expression:
-        """Parse a date in ISO 8601, or in a `format` of Python's `strptime`.
+        """Parse a date in ISO 8601, or in a `format` with the directives of `dt.strftime`.
 
         Text that does not match, or names no real day, fails the job, or with `strict=False` becomes None.
 
@@ -923,7 +924,8 @@ class TextMethods(_Methods, frozen=True, eq=False):
 
         The result has a zone if `time_zone` names one, or if `format` has `%z`, which gives UTC. Text without an offset
         is then a local time in `time_zone`. Text with an offset fails the job if the result has no zone.
-        With `strict=False`, each value that would fail becomes None.
+        So does a valid time with digits below a microsecond, or one that the clocks skip or repeat. With
+        `strict=False`, only text that is no time in the format becomes None.
 
         Examples:
             >>> jr.from_items([{"s": "2026-12-25 09:30"}]).select(x=jr.col("s").str.to_datetime()).collect()
@@ -1067,7 +1069,8 @@ class TimeMethods(_Methods, frozen=True, eq=False):
     def offset_by(self, by: str) -> Expression:
         """Add the offset `by`, such as "1mo", "-2w" or "1d12h", in the units of `truncate`.
 
-        Days and longer units keep the local time, and fail the job if the clocks skip or repeat it on the new day.
+        Days and longer units keep the local time. As in `truncate`, a time that the clocks repeat is its first
+        occurrence, and one that they skip moves to the end of the gap.
         A day that the new month lacks becomes its last day.
 
         Examples:

@@ -13,6 +13,10 @@ from jobrunner.dataset.expressions.arrays import Numbers, fail_where
 from jobrunner.dataset.expressions.errors import Mismatch
 
 _FIXED_OFFSET = re.compile(r"([+-])([01]\d|2[0-3]):?([0-5]\d)")
+_CHOOSE_OFFSET = (
+    "parse it without a zone, and choose in a later step with Polars: "
+    'pl.col(name).dt.replace_time_zone(zone, ambiguous="earliest", non_existent="null")'
+)
 
 
 def zone_named(name: str) -> tzinfo:
@@ -45,7 +49,7 @@ def unique_offsets(local_seconds: Numbers, valid: Mask | None, zone: tzinfo) -> 
     """Return the UTC offset of each local time. Raises NoResult if clocks skip or repeat the time in a `valid` row."""
     before, after, fits_before, fits_after = _offsets_around(local_seconds, zone)
     is_skipped_or_repeated = (before != after) & (fits_before == fits_after)
-    fail_where(is_skipped_or_repeated, valid, f"the clocks of {zone} skip or repeat this local time")
+    fail_where(is_skipped_or_repeated, valid, f"the clocks of {zone} skip or repeat this local time; {_CHOOSE_OFFSET}")
     return np.where(fits_before, before, after)
 
 

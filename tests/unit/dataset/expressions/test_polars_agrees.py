@@ -145,7 +145,6 @@ def test_json_equals_that_of_polars() -> None:
         ("m.from_epoch(integer)", 2),
         ("day.dt.epoch('ns')", 2),
         ("day.dt.offset_by('3y').dt.strftime('%Y')", 3),
-        ("instant.dt.offset_by('-10h30m').dt.offset_by('1d')", 4),
         ("text.str.json_decode('int64')", 0),
     ],
 )
