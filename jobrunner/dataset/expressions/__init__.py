@@ -7,6 +7,7 @@
       arithmetic, mathematics, comparisons, casts, hashing, calls   the kernels
       text, parsing, formatting, times, nested                      those of `.str`, `.dt`, `.list` and `.map`
       directives, time_scanner, single_times                        time formats, and their readers
+      patterns                                                      Unicode classes for RE2
       arrays, exact_numbers, constants, zones                       the representations of operands
     frames            columns and tables as pandas, Polars or NumPy, for the user's functions
     errors            the exceptions for type mismatches and for rows that fail

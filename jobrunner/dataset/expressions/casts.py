@@ -2,6 +2,7 @@
 
 Each function raises Mismatch for wrong types, or NoResult for a row that fails.
 A result never depends on the bit width or time unit of the input type, because Python values preserve neither.
+The exception is the text of a float32.
 Integers and decimals are *exact* numbers. `to_exact` represents them as integer `units`, to be divided by 10**scale.
 """
 
@@ -29,6 +30,7 @@ from jobrunner.data.columns.types import (
     NoCommonType,
     family,
     is_list,
+    value_type,
     wider_type,
 )
 from jobrunner.dataset.expressions.arrays import (
@@ -69,6 +71,15 @@ _CASTABLE_PATTERNS = {
     Family.BOOL: "true|false|0|1",
 }
 _NESTED_FAMILIES = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
+
+
+def cast_stored(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
+    """Like `cast`, for an array in any encoding. As text, a float32 has the fewest digits that identify it."""
+    plain = to_plain(array)
+    if pa.types.is_float32(value_type(array.type)) and family(value_type(type)) is Family.TEXT:
+        # Arrow finds the digits, but does not lay them out as `repr` does.
+        plain = plain.cast(pa.float32()).cast(pa.string()).cast(pa.float64())
+    return cast(plain, type=type, strict=strict)
 
 
 def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:

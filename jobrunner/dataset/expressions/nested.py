@@ -32,7 +32,7 @@ from jobrunner.dataset.expressions.arrays import (
     take_rows,
     to_plain,
 )
-from jobrunner.dataset.expressions.casts import branch_type, cast, to_branch_type
+from jobrunner.dataset.expressions.casts import branch_type, cast_stored, to_branch_type
 from jobrunner.dataset.expressions.comparisons import compare
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.text import as_text
@@ -159,7 +159,7 @@ def concat_list(*arrays: pa.Array) -> pa.Array:
 
 
 def concat_str(*arrays: pa.Array, separator: str, ignore_nulls: bool) -> pa.Array:
-    strings = [cast(array, type=pa.string()) for array in arrays]
+    strings = [cast_stored(array, type=pa.string()) for array in arrays]
     if ignore_nulls:
         return list_join(concat_list(*strings), separator=separator, ignore_nulls=True)
     return pc.binary_join_element_wise(*broadcast(*strings), text_scalar(separator))

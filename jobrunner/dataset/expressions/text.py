@@ -11,6 +11,7 @@ from jobrunner.data.columns.arrow import array_of, number_column, python_values,
 from jobrunner.data.columns.types import Family, family
 from jobrunner.dataset.expressions.arrays import Numbers, convert_rows, is_true
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.dataset.expressions.patterns import PATTERN_TOKEN, with_unicode_classes
 from jobrunner.support.system.imports import pc
 
 # The characters that Python's `str.strip` removes.
@@ -24,8 +25,6 @@ _GROUP_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
 # In a replacement, RE2 can refer to a group only by a single digit.
 _GROUP_MAX = 9
 
-# Quoted text, an escape, a class of characters, the start of a group, or any other character.
-_TOKEN = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*\]|\((?:\?P?<\w+>|\?)?|.", re.DOTALL)
 # The letters whose other case has several characters, or depends on the position in the word.
 _SPECIAL_IN_TITLES = "[\u0130\u0149\u01f0\u0390\u03a3\u03b0\u0587\u1e96-\u1e9a\u1f50-\u1ffc\ufb00-\ufb17]|(^|\\PL)\xdf"
 _NEVER_MATCHES = r"[^\s\S]"
@@ -65,6 +64,16 @@ def _check_pattern(pattern: str, replacement: str = "") -> None:
         raise Mismatch(f"{error}; the syntax is RE2's, and literal=True searches for plain text") from None
 
 
+def _for_re2(pattern: str, strings: pa.Array) -> str:
+    """Translate a user's pattern for these strings. Raises Mismatch."""
+    _check_pattern(pattern)
+    translated = with_unicode_classes(pattern, strings)
+
+    # The longer classes may exceed RE2's limit on the size of a pattern.
+    _check_pattern(translated)
+    return translated
+
+
 def _escaped(text: str) -> str:
     return re.sub(r"[!-/:-@\[-`{-~]", r"\\\g<0>", text)
 
@@ -73,14 +82,13 @@ def contains(array: pa.Array, *, pattern: str, literal: bool) -> pa.Array:
     if literal:
         # RE2 is faster than Arrow's own search.
         pattern = _escaped(pattern)
-    _check_pattern(pattern)
-    return pc.match_substring_regex(as_text(array), pattern)
+    strings = as_text(array)
+    return pc.match_substring_regex(strings, _for_re2(pattern, strings))
 
 
 def extract(array: pa.Array, *, pattern: str, group_index: int) -> pa.Array:
-    _check_pattern(pattern)
     strings = as_text(array)
-    before, group, after = _split_at_group(pattern, group_index)
+    before, group, after = _split_at_group(_for_re2(pattern, strings), group_index)
     extracted = _first_group(strings, f"{before}(?P<group>{group}){after}")
     is_empty = is_true(pc.equal(extracted, text_scalar("")))
     if not is_empty.any():
@@ -99,7 +107,7 @@ def _first_group(strings: pa.Array, pattern: str) -> pa.Array:
 
 def _split_at_group(pattern: str, index: int) -> tuple[str, str, str]:
     """Split a pattern into the parts before, in and after a group. All groups become non-capturing, for Arrow."""
-    tokens = _TOKEN.findall(f"({pattern})")
+    tokens = PATTERN_TOKEN.findall(f"({pattern})")
     starts = [position for position, token in enumerate(tokens) if token[0] == "(" and token != "(?"]
     if not 0 <= index < len(starts):
         raise Mismatch(f"the pattern has no group {index}; put a part in parentheses, or pass 0 for the whole match")
@@ -183,7 +191,9 @@ def replace_all(array: pa.Array, *, pattern: str, value: str, literal: bool) -> 
     else:
         replacement = _GROUP_REFERENCE.sub(_in_re2_syntax, value)
     _check_pattern(pattern, replacement)
-    return pc.replace_substring_regex(as_text(array), pattern, replacement)
+
+    strings = as_text(array)
+    return pc.replace_substring_regex(strings, _for_re2(pattern, strings), replacement)
 
 
 def _in_re2_syntax(reference: re.Match[str]) -> str:

@@ -1,6 +1,7 @@
 """The kernels that format and parse whole columns give what Python gives for each value."""
 
 import json
+import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -59,6 +60,8 @@ def test_columns_become_the_text_of_their_values(data_type: pa.DataType, data: s
     column = pa.array(values, data_type)[1:]
     format = "{:f}".format if pa.types.is_decimal(data_type) else str
     expected = [None if value is None else format(value) for value in python_values(column)]
+    if data_type == pa.float32():
+        expected = [text and repr(float(str(np.float32(text)))) for text in expected]
     assert evaluated(x.cast("string"), column) == expected
 
     nested = [None if value is None else {'a"': values[number:], "b": True} for number, value in enumerate(values)]
@@ -178,3 +181,42 @@ def test_numbers_are_read_as_by_decimal(scale: int, strings: list[str]) -> None:
 
     results = evaluated(x.cast(pa.decimal128(38, scale), strict=False), pa.array(strings, pa.string()))
     assert results == [or_none(parse, text) for text in strings]
+
+
+def test_float32_has_its_shortest_text() -> None:
+    floats = pa.array([1.1, 2, None, float("-inf"), float("nan")], pa.float32())
+    for expression in (x.cast("string"), x.cast("large_string", strict=False), jr.concat_str(x)):
+        for column in (floats, floats.dictionary_encode()):
+            assert evaluated(expression, column) == ["1.1", "2.0", None, "-inf", "nan"]
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [r"[^\w\s]", r"\w{2,255}", r"[\W_]+", r"[^\W\d]", r"\d\D", r"\S\s", r"[^\S\n]", r"(?i)\Wk", r"[]\w-]", r"\\w[\\d]"],
+)
+def test_classes_cover_unicode_in_any_batch(pattern: str) -> None:
+    strings = [
+        "Müller, José!",
+        "Москва?",
+        "東京\u3000٣ €\x85😀k\U0010ffff",
+        r"\wd \üd",
+        "".join(map(chr, range(32, 128))),
+        "a\v",
+    ]
+    for batch in (strings, *([text] for text in strings)):
+        column = pa.array(["ñ", *batch], pa.large_string())[1:]
+        matches = [re.search(pattern, text) for text in batch]
+        assert evaluated(x.str.replace_all(pattern, "#"), column) == [re.sub(pattern, "#", text) for text in batch]
+        assert evaluated(x.str.extract(pattern, 0), column) == [match and match[0] for match in matches]
+        assert evaluated(x.str.contains(pattern), column) == list(map(bool, matches))
+
+
+def test_words_keep_their_combining_marks() -> None:
+    assert evaluated(x.str.replace_all(r"\W", ""), pa.array(["हिन्दी!", "e\u0301."])) == ["हिन्दी", "e\u0301"]
+
+
+@pytest.mark.parametrize(("text", "warnings"), [("uber", 0), ("über", 1)])
+def test_word_boundary_warns_once(text: str, warnings: int, caplog: pytest.LogCaptureFixture) -> None:
+    rows = jr.from_arrow(pa.table({"x": [text]}))
+    rows.union(rows).filter(x.str.contains(r"\bber")).collect()
+    assert caplog.text.count("only ASCII letters") == warnings
