@@ -206,7 +206,11 @@ if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name not in _MODULE_BY_NAME:
-            raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
+            from jobrunner.support.expression_advice import expression_advice
+
+            advice = f"for an expression, {expression_advice(name)}"
+            raise AttributeError(f"module 'jobrunner' has no attribute {name!r}; {advice}")
+
         from jobrunner.support.system.imports import fast_imports
 
         with fast_imports():

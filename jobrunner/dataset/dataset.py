@@ -4,6 +4,8 @@ import inspect
 import logging
 import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, reduce
+from operator import and_
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
@@ -22,7 +24,7 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes, results
-from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format, checked
+from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format, checked, is_polars_expression
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -72,6 +74,7 @@ from jobrunner.support.spec.plan_values import BadRecordPolicy, FileMode
 
 if TYPE_CHECKING:
     import pandas as pd
+    import polars as pl
 
     from jobrunner.client.remote.handle import JobResult
     from jobrunner.connectors.database.writing.parts import Mode as DatabaseMode
@@ -305,15 +308,15 @@ class Dataset(NoPublicConstructor, Generic[T]):
         )
 
     @overload
-    def filter(self, fn: Expression) -> "Dataset[T]": ...
+    def filter(self, fn: "Expression | pl.Expr", *more: "Expression | pl.Expr") -> "Dataset[T]": ...
     @overload
     def filter(self, fn: Callable[[T], object], **options: Unpack[FilterKeywords]) -> "Dataset[T]": ...
     @overload
     def filter(self, fn: Callable[[], Callable[[T], object]], **options: Unpack[FilterKeywords]) -> "Dataset[T]": ...
     def filter(
         self,
-        fn: Callable[..., Any] | Expression,
-        *,
+        fn: "Callable[..., Any] | Expression | pl.Expr",
+        *more: "Expression | pl.Expr",
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -325,7 +328,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
         Args:
             fn: An expression, or a function that does not change its record. An expression is much faster, and lets the
-                job skip files. The other arguments apply only to a function.
+                job skip files. A Polars expression works as in `select`. The keywords apply only to a function.
+            *more: Further expressions, which must be true too: `filter(p, q)` means `filter(p & q)`.
             on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
                 the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
@@ -343,14 +347,24 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        if not isinstance(fn, Expression):
+        own = [each for each in (fn, *more) if isinstance(each, Expression)]
+        of_polars = [self._from_polars(each)[1] for each in (fn, *more) if is_polars_expression(each)]
+        if len(own) + len(of_polars) < 1 + len(more):
+            if more:
+                raise SpecError("filter() takes several expressions, or one function; call it once for each function")
             return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
+
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
-        call = _call_site_with_expressions("filter", str(fn), [fn])
-        windows = WindowColumns(self._node, [fn], call)
-        filtered = nodes.FilterNode(call, (windows.node,), *windows.expressions)
-        return new_dataset(windows.dropped_from(filtered))
+
+        # Our own conditions come first, in a step of their own, so that they can still skip files.
+        node = self._node
+        for conditions in filter(None, (own, of_polars)):
+            condition = reduce(and_, conditions)
+            call = _call_site_with_expressions("filter", str(condition), [condition])
+            windows = WindowColumns(node, [condition], call)
+            node = windows.dropped_from(nodes.FilterNode(call, (windows.node,), *windows.expressions))
+        return new_dataset(node)
 
     def map_batches(
         self,
@@ -445,10 +459,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
-    def select(self, /, *names: str, **expressions: Expression | str) -> "Dataset[Row]":
+    def select(self, /, *names: "str | pl.Expr", **expressions: "Expression | pl.Expr | str") -> "Dataset[Row]":
         """Return a dataset with only the columns `names`, followed by the named `expressions`.
 
-        A string among the expressions is the name of a column.
+        A string among the expressions is the name of a column. On rows with a schema, any argument may be a Polars
+        expression that works row by row and has one output. Without a keyword, it has Polars' name.
 
         Raises:
             SpecError: No column is given, or a name is repeated. A missing column is reported by `schema` or the run.
@@ -457,17 +472,17 @@ class Dataset(NoPublicConstructor, Generic[T]):
             >>> jr.from_items([{"a": 1, "b": 2}]).select("a", twice=jr.col("b") * 2).collect()
             [{'a': 1, 'twice': 4}]
         """
-        copied = _column_names("select", names)
-        columns = [(name, col(name)) for name in copied] + _named_expressions("select", expressions)
-        _column_names("select", [name for name, _ in columns], minimum=1)
-        arguments = [
-            *map(repr, copied),
-            *(f"{name}={expression}" for name, expression in columns[len(copied) :]),
-        ]
-        return self._project(Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
+        columns = self._columns("select", names, expressions)
+        arguments = (
+            repr(name) if isinstance(value, Column) and name not in expressions else f"{name}={value}"
+            for name, value in columns.items()
+        )
+        return self._project(Projection(columns, keeps_others=False), "select", ", ".join(arguments))
 
-    def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
+    def with_columns(self, /, *columns: "pl.Expr", **expressions: "Expression | pl.Expr | str") -> "Dataset[Row]":
         """Return a dataset with the named `expressions` as new or replaced columns. Each is computed from the input.
+
+        Polars expressions work as in `select`. They have their own names, so they may also be passed as `columns`.
 
         Raises:
             SpecError: A value is not a valid expression. A missing column is reported by `schema` or the run.
@@ -476,9 +491,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
             >>> jr.from_items([{"a": 1, "b": 2}]).with_columns(c=jr.col("a") + jr.col("b")).collect()
             [{'a': 1, 'b': 2, 'c': 3}]
         """
-        columns = _named_expressions("with_columns", expressions)
-        arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
-        return self._project(Projection(dict(columns)), "with_columns", arguments)
+        computed = self._columns("with_columns", columns, expressions)
+        arguments = ", ".join(f"{name}={expression}" for name, expression in computed.items())
+        return self._project(Projection(computed), "with_columns", arguments)
 
     def with_row_index(self, name: str = "index") -> "Dataset[Row]":
         """Return a dataset with a new first column `name`, an int64 that numbers the rows from 0 in their order.
@@ -536,6 +551,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
+        if isinstance(keep_empty, str):
+            raise SpecError("explode() takes one column; to explode lists side by side, use map_batches() with Polars")
+
         call = call_site("explode", repr(name))
         return new_dataset(nodes.ExplodeNode(call, (self._node,), name, checked("explode", keep_empty, bool)))
 
@@ -551,6 +569,32 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         names = _column_names("unnest", [name])
         return self._project(Projection(unnested=names), "unnest", repr(names[0]))
+
+    def _columns(self, method: str, unnamed: Sequence[object], named: Mapping[str, object]) -> dict[str, Expression]:
+        """Return the result columns for the arguments of `select` or `with_columns`, in order."""
+        if len(unnamed) == 1 and isinstance(unnamed[0], list | tuple | Iterator):
+            unnamed = list(unnamed[0])
+
+        columns = []
+        for value in unnamed:
+            if is_polars_expression(value):
+                columns.append(self._from_polars(value))
+            elif method == "select":
+                columns += [(name, col(name)) for name in _column_names(method, [value])]
+            else:
+                raise TypeError(f"{method}() takes its expressions as keywords: name=...")
+
+        own = {
+            name: self._from_polars(value)[1] if is_polars_expression(value) else value for name, value in named.items()
+        }
+        columns += _named_expressions(method, own)
+        _column_names(method, [name for name, _ in columns], minimum=1 if method == "select" else 0)
+        return dict(columns)
+
+    def _from_polars(self, expression: "pl.Expr") -> tuple[str, Expression]:
+        from jobrunner.dataset.expressions.polars_expressions import from_polars  # Lazy, because it imports pyarrow.
+
+        return from_polars(expression, input_schema=cache(lambda: self.schema))
 
     def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
         call = _call_site_with_expressions(method, arguments, projection.computed.values())
@@ -765,18 +809,21 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     # --- others ------------------------------------------------------------------------------------------------------
 
-    def union(self, other: "Dataset[U]") -> "Dataset[T | U]":
-        """Return a dataset of these records, followed by those of `other`. Duplicates are kept.
+    def union(self, other: "Dataset[U]", *more: "Dataset[U]") -> "Dataset[T | U]":
+        """Return a dataset of these records, followed by those of `other` and of `more`. Duplicates are kept.
 
         Raises:
-            SpecError: `other` is not a Dataset. Incompatible column types are reported by `schema` or the run.
+            SpecError: An argument is not a Dataset. Incompatible column types are reported by `schema` or the run.
 
         Examples:
             >>> jr.from_items([1, 2]).union(jr.from_items([2])).collect()
             [1, 2, 2]
         """
-        _check_dataset("union", other)
-        return new_dataset(nodes.UnionNode(call_site("union"), (self._node, other._node)))
+        node = self._node
+        for dataset in (other, *more):
+            _check_dataset("union", dataset)
+            node = nodes.UnionNode(call_site("union"), (node, dataset._node))
+        return new_dataset(node)
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
@@ -24,6 +24,7 @@ from jobrunner.dataset.expressions.tree import (
     WindowCall,
     conjuncts,
     declared_type,
+    polars_calls_in,
 )
 from jobrunner.dataset.lineage import (
     NO_COLUMNS,
@@ -65,17 +66,20 @@ from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
+from jobrunner.support.expression_advice import NEEDS_SCHEMA
 from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.system.imports import LazyModule
 
 # The rules import pyarrow, which a plan without any known type does not need.
 if TYPE_CHECKING:
     from jobrunner.dataset import type_rules
+    from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
 else:
     type_rules = LazyModule("jobrunner.dataset.type_rules")
 
+POLARS_NEEDS_SCHEMA = f"a Polars expression {NEEDS_SCHEMA}"
+
 _CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
-_NEEDS_SCHEMA = "needs rows with a schema; pass schema= to read_json(), from_items() or the step with your function"
 _JOIN_ROLES = {
     "inner": (InputRole.JOINED, InputRole.JOINED),
     "left": (InputRole.JOINED, InputRole.MISSED),
@@ -138,6 +142,10 @@ class FilterNode(RowChoiceNode, frozen=True, eq=False):
     @property
     def row_count(self) -> RowCount:
         return replace(SOME_ROWS, selectivity=_CONDITION_SELECTIVITY ** len(conjuncts(self.condition)))
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        _check_polars_input(self, *inputs)
+        return inputs[0]
 
 
 class DistinctNode(RowChoiceNode, frozen=True, eq=False):
@@ -233,6 +241,7 @@ class ProjectNode(Node, frozen=True, eq=False):
         return [self.projection.lineage(*inputs)]
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        _check_polars_input(self, *inputs)
         if _know_nothing(inputs) and all(declared_type(expression) is None for expression in self.expressions):
             return UNKNOWN_SCHEMA
         return type_rules.projected_schema(self.projection, *inputs)
@@ -397,13 +406,13 @@ class MapGroupsNode(Node, frozen=True, eq=False):
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         if self.batch_format is not None and inputs[0].is_open:
-            _refuse_missing_schema(self)
+            _refuse_missing_schema(self, self.describe_missing_schema())
         if self.declared is None:
             return UNKNOWN_SCHEMA
         return type_rules.declared_schema(self.declared, is_of_batches=self.batch_format is not None)
 
     def describe_missing_schema(self) -> str:
-        return f"map_groups() with batch_format= {_NEEDS_SCHEMA}"
+        return f"map_groups() with batch_format= {NEEDS_SCHEMA}"
 
 
 class WindowNode(Node, frozen=True, eq=False):
@@ -454,17 +463,25 @@ class WindowNode(Node, frozen=True, eq=False):
             data_type = type_rules.window_type(self.window, self.reducer, schema)
             return RowSchema(schema.types | {self.name: data_type}, is_open=False)
 
-        _refuse_missing_schema(self)
+        _refuse_missing_schema(self, self.describe_missing_schema())
         return schema
 
     def describe_missing_schema(self) -> str:
-        return f"{self.window} {_NEEDS_SCHEMA}"
+        return f"{self.window} {NEEDS_SCHEMA}"
 
 
-def _refuse_missing_schema(node: MapGroupsNode | WindowNode) -> None:
+def _check_polars_input(node: FilterNode | ProjectNode, schema: RowSchema) -> None:
+    for call in polars_calls_in(node.expressions):
+        if schema.is_open:
+            _refuse_missing_schema(node, POLARS_NEEDS_SCHEMA)
+        else:
+            cast("PolarsFunction", call.function).check_selection(schema.arrow)
+
+
+def _refuse_missing_schema(node: Node, message: str) -> None:
     # The new files of a load may all be empty, and have no schema. Such a run fails only if a row arrives.
     if not any(read.incremental for read in reads_of(node)):
-        raise SpecError(node.describe_missing_schema())
+        raise SpecError(message)
 
 
 class RowIndexNode(Node, frozen=True, eq=False):

@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from jobrunner.dataset.expressions.arguments import refuse_polars
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, windows_in
 from jobrunner.dataset.lineage import (
@@ -190,6 +191,8 @@ def parse_key(method: str, key: object) -> Key:
         names = [field for field in fields if isinstance(field, str)]
         if len(set(names)) == len(names):
             return Key(method, fields, is_tuple=True)
+
+    refuse_polars(*key if isinstance(key, list | tuple) else [key])
     allowed = "a field name, an expression, a list of different ones, or a function of a record that is not async"
     raise SpecError(f"{method}: the key must be {allowed}, not {key!r:.200}")
 

@@ -2,10 +2,11 @@
 
 import re
 
+from jobrunner.support.expression_advice import WHOLE_GROUPS
+
 _AGGREGATE_EXAMPLE = 'aggregate(total=Sum("cents"), n=Count())'
 _PIVOT_EXAMPLE = 'aggregate(tea=Sum(when(col("kind") == "tea").then("cents"))), with one reducer for each new column'
 _SHIFT_EXAMPLE = 'with_columns(previous=col("name").shift().over(key, order_by="time"))'
-_WHOLE_GROUPS = 'map_groups(function, sort_by="time", batch_format="polars"), or "pandas"'
 _PARTITIONING = (
     "reducers=count in a write method for the number of files, partition_by= there for directories, or mappers=count "
     "for the number of tasks that read; groups and joins partition their rows themselves"
@@ -23,6 +24,7 @@ DATASET_FIXES = {
     "dtypes": "schema",
     "fillna": 'with_columns(name=col("name").fill_null(value))',
     "group_by": "groupby(key)",
+    "group_by_key": "groupby(key).map_groups(function)",
     "head": "show(), or limit(count)",
     "iter_batches": "write_parquet(url), then pyarrow.RecordBatchReader.from_stream(jr.open_output(url))",
     "merge": "join(other, on=key)",
@@ -43,10 +45,11 @@ DATASET_FIXES = {
     **dict.fromkeys(("coalesce", "repartition"), _PARTITIONING),
     **dict.fromkeys(("pivot", "pivot_table"), f"groupby(key).{_PIVOT_EXAMPLE}"),
     **dict.fromkeys(("melt", "unpivot"), 'union() of one select(name=jr.lit("a"), value="a") for each column'),
-    **dict.fromkeys(("join_asof", "merge_asof"), f"union(), and then groupby(key).{_WHOLE_GROUPS}"),
+    **dict.fromkeys(("join_asof", "merge_asof"), f"union(), and then groupby(key).{WHOLE_GROUPS}"),
     **dict.fromkeys(("reset_index", "with_row_count", "zip_with_index"), "with_row_index()"),
+    **dict.fromkeys(("reduce", "reduce_by_key"), f"{_AGGREGATE_EXAMPLE}, or groupby(key).map_groups(function)"),
     "cross_join": 'join(other, how="cross")',
-    "rolling": f"groupby(key).{_WHOLE_GROUPS}",
+    "rolling": f"groupby(key).{WHOLE_GROUPS}",
     "shift": _SHIFT_EXAMPLE,
 }
 GROUP_FIXES = {
@@ -54,7 +57,7 @@ GROUP_FIXES = {
     "pivot": _PIVOT_EXAMPLE,
     "shift": _SHIFT_EXAMPLE,
     "transform": 'with_columns(total=Sum("cents").over(key))',
-    **dict.fromkeys(("apply_in_pandas", "map_batches", "rolling"), _WHOLE_GROUPS),
+    **dict.fromkeys(("apply_in_pandas", "map_batches", "rolling"), WHOLE_GROUPS),
     **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _AGGREGATE_EXAMPLE),
 }
 _JOIN_FIXES = {

@@ -6,6 +6,7 @@
     encoding/            checksums and other small encodings
     annotations          the annotations of users' code, on every version of Python
     errors, ids          the exceptions; the ids of jobs, tasks and attempts
+    expression_advice    what to write for a method that expressions lack
     extras, failpoints   optional dependencies; the places where a test can stop a process
 
 May use: no other package of jobrunner.

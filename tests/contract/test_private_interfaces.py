@@ -242,3 +242,11 @@ def test_mrjob_runner_resolves_options_and_steps():
     overridable = (runner._dir_archive_path, runner._sort_values_jobconf, job._wrap_protocols, job._read_input)
     assert all(map(callable, overridable))
     assert isinstance(job.internal_protocol(), find("mrjob.protocol:_KeyCachingProtocol"))
+
+
+def test_polars_describes_its_expressions():
+    """dataset/expressions/polars_expressions.py; test_polars_expressions.py covers each name that it looks for."""
+    column = find("polars:col")("a")
+    schema = {"a": find("polars:Int64")}
+    assert column.meta.serialize(format="json") == '{"Column":"a"}'
+    assert column.meta.is_row_separable(schema=schema) and not column.shift().meta.is_row_separable(schema=schema)

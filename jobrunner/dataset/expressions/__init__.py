@@ -2,6 +2,7 @@
 
     tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
     user_functions    the same for `apply`
+    polars_expressions  a Polars expression as such a function, and the checks that it works row by row
     evaluation        the types and values of expressions for a record batch, and the rows in each `when` branch
     functions         one record for each function, with its kernel and its properties
       arithmetic, mathematics, comparisons, casts, hashing, calls   the kernels

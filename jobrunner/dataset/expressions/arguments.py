@@ -1,20 +1,23 @@
 """The constants in an expression: checking what the user has passed, and printing it."""
 
 import json
+import sys
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from importlib.util import find_spec
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, get_args
 from uuid import UUID
 
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT
 from jobrunner.support.errors import SpecError
+from jobrunner.support.expression_advice import POLARS_STANDS_ALONE, polars_advice
 
 if TYPE_CHECKING:
+    import polars
     import pyarrow
 
 BatchFormat = Literal["arrow", "pandas", "polars", "numpy"]
@@ -26,12 +29,24 @@ _TYPE_DESCRIPTIONS = {str: "a string", int: "an integer", bool: "True or False"}
 _SHOWN_ITEMS = 10
 
 
+def is_polars_expression(value: object) -> "TypeGuard[polars.Expr]":
+    return isinstance(value, getattr(sys.modules.get("polars"), "Expr", ()))
+
+
+def refuse_polars(*values: object) -> None:
+    """Raise SpecError for a Polars expression in a place that takes only ours."""
+    if any(map(is_polars_expression, values)):
+        raise SpecError(POLARS_STANDS_ALONE)
+
+
 def checked(method: str, value: object, expected_type: type[_Option]) -> _Option:
     """Validate and return a constant argument of a method. Raises SpecError unless it has the `expected_type`."""
     if isinstance(value, Integral | str):
         value = literal_value(value)
     if type(value) is not expected_type:
-        raise SpecError(f"{method}() takes {_TYPE_DESCRIPTIONS[expected_type]}, not {value!r:.200}")
+        refuse_polars(value)
+        advice = f"; {polars_advice(method)}" if hasattr(type(value), "is_not_null") else ""
+        raise SpecError(f"{method}() takes {_TYPE_DESCRIPTIONS[expected_type]}, not {value!r:.200}{advice}")
     return value
 
 

@@ -39,7 +39,9 @@ from jobrunner.dataset.expressions.calls import call_for_columns, call_for_rows
 from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, round_for_comparison
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import Operand
+from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
 from jobrunner.dataset.expressions.tree import (
+    POLARS,
     Call,
     Expression,
     FunctionCall,
@@ -192,12 +194,23 @@ def _apply(invocation: Invocation, *arrays: pa.Array, type: pa.DataType, batch_f
     if not invocation.length:
         return pa.nulls(0, type)
 
-    if not invocation.cache:
+    if "function" not in invocation.cache:
         assert isinstance(invocation.call, FunctionCall)
         invocation.cache["function"] = prepare_callable(invocation.call.function, "apply")
     if batch_format is not None:
         return call_for_columns(invocation.cache["function"], arrays, invocation.length, type, batch_format)
     return call_for_rows(invocation.cache["function"], arrays, invocation.length, type)
+
+
+def _polars(invocation: Invocation, *arrays: pa.Array) -> pa.Array:
+    assert isinstance(invocation.call, FunctionCall)
+    function = invocation.call.function
+    assert isinstance(function, PolarsFunction)
+
+    types = tuple(array.type for array in arrays)
+    if types not in invocation.cache:
+        invocation.cache[types] = function.result_type([array[:0] for array in arrays])
+    return _apply(invocation, *arrays, type=invocation.cache[types], batch_format="arrow")
 
 
 def _is_in(invocation: Invocation, array: pa.Array, *, other: Sequence[object]) -> pa.Array:
@@ -295,6 +308,7 @@ FUNCTIONS = {
     "coalesce": ExpressionFunction(_coalesce, OperandForm.ON_DEMAND, replaces_null=True),
     "when": ExpressionFunction(_when, OperandForm.ON_DEMAND),
     "apply": ExpressionFunction(_apply, OperandForm.STORED, takes_invocation=True),
+    POLARS: ExpressionFunction(_polars, OperandForm.STORED, takes_invocation=True),
     "cast": ExpressionFunction(casts.cast_stored, OperandForm.STORED),
     "hash": ExpressionFunction(hashing.stable_hash, check_type=_refuse_tensor),
     "str.contains": _test(text.contains),

@@ -19,7 +19,7 @@ from functools import reduce
 from itertools import repeat
 from operator import and_
 from types import MethodType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 import msgspec
 
@@ -27,9 +27,11 @@ from jobrunner.dataset.expressions.arguments import (
     checked,
     literal_value,
     parse_type,
+    refuse_polars,
     shown_value,
 )
 from jobrunner.support.errors import SpecError
+from jobrunner.support.expression_advice import advising, advising_methods, expression_advice, polars_advice
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -37,15 +39,12 @@ if TYPE_CHECKING:
 COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")
 ARITHMETIC = ("+", "-", "*", "/", "//", "%", "**")
 RANKS = ("rank", "dense_rank")
+POLARS = "polars"  # The name of the call that evaluates a Polars expression.
 
 _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
 _SHOWN_PIECES_MAX = 2_000
 _PREFIXES = {"~": "~", "negate": "-"}
 _BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
-_USE_APPLY_HINT = (
-    'for any function of one row, use jr.apply(function, *columns, type=), which is faster with batch_format="polars"; '
-    "for one of several rows, use map_groups()"
-)
 _PRINTED_COLUMN = re.compile(r'\bcol\(".*"\)')
 _PLAIN_FUNCTIONS = ("coalesce", "min_horizontal", "max_horizontal", "concat_str", "concat_list", "from_epoch")
 _EPOCH_UNITS = ("d", "s", "ms", "us", "ns")
@@ -56,24 +55,8 @@ _SHIFT_MAX = 100_000
 # A batch of longer strings could exceed the 2 GiB of a text column.
 _PADDED_LENGTH_MAX = 10_000
 
-_FOREIGN_METHODS = {
-    "astype": "cast(type)",
-    "between": "is_between(lower_bound, upper_bound)",
-    "fillna": "fill_null(value)",
-    "isin": "is_in(constants)",
-    "isna": "is_null()",
-    "isnull": "is_null()",
-    "notna": "is_not_null()",
-    "notnull": "is_not_null()",
-    "cumsum": "cum_sum().over(key, order_by=...)",
-    "diff": "expression - expression.shift().over(key, order_by=...)",
-    "lag": "shift(1).over(key, order_by=...)",
-    "lead": "shift(-1).over(key, order_by=...)",
-    "over": "it directly after shift(), cum_sum(), jr.row_number(), a rank, or a reducer such as jr.Sum(expression)",
-    "rank": "jr.rank().over(key, order_by=expression)",
-}
 
-
+@advising_methods
 class Expression(msgspec.Struct, frozen=True, eq=False):
     """A value that is computed from the columns of each row. Start with `col`, `lit`, `when`, `coalesce` or `apply`.
 
@@ -436,18 +419,15 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     if not TYPE_CHECKING:  # Type checkers would accept any attribute if they saw `__getattr__`.
 
         def __getattr__(self, name):
-            fix = _USE_APPLY_HINT
-            if name in _FOREIGN_METHODS:
-                fix = f"use {_FOREIGN_METHODS[name]}"
-            if name == "alias":
-                fix = "name a result with a keyword, as in with_columns(name=expression)"
-            if name in ("asc", "desc"):
-                fix = "give the direction to sort(), as in sort(key, descending=True)"
-            if name in ("sum", "mean", "min", "max", "count"):
-                fix = f"write aggregate(name=jr.{name.title()}(expression)), or add .over(key) to that reducer"
-            if name.startswith(("rolling", "ewm")):
-                fix = 'use groupby(key).map_groups(function, sort_by=..., batch_format="polars")'
-            raise AttributeError(f"an expression has no method {name!r}; {fix}", name=name, obj=self)
+            raise AttributeError(
+                f"an expression has no method {name!r}; {expression_advice(name)}", name=name, obj=self
+            )
+
+        def _refuse_operator(self, *operands):
+            raise TypeError(f"an expression does not have this operator; {polars_advice('it')}")
+
+        __xor__ = __rxor__ = __pos__ = __getitem__ = _refuse_operator
+        __iter__ = None  # Python would otherwise iterate through `__getitem__`.
 
 
 class Column(Expression, frozen=True, eq=False):
@@ -565,6 +545,7 @@ class RangeCheck(Call, frozen=True, eq=False):
         return [_shown_receiver(value), _shown_call(".is_between", arguments)]
 
 
+@advising_methods
 class CaseExpression(Call, frozen=True, eq=False):
     """The result of `then`: an expression that `when` and `otherwise` can extend.
 
@@ -605,29 +586,40 @@ class CaseExpression(Call, frozen=True, eq=False):
 
 
 class FunctionCall(Call, frozen=True, eq=False):
-    """The node for `apply`, which calls a user's function. The option "type" is the type of its results."""
+    """The node for `apply`, which calls a user's function. The option "type" is the type of its results.
+
+    A Polars expression is such a node too, with the name POLARS and without a type.
+    """
 
     function: object = None
     function_name: str = ""
 
     def _pieces(self) -> list[_Piece]:
+        if self.name == POLARS:
+            return _shown_call(POLARS, [self.function_name])
         return _shown_call("apply", [self.function_name, *self.operands])
 
 
 WindowKey = str | Expression | Sequence[str | Expression] | None
 
 
+@advising_methods
 class WindowFunction(Call, frozen=True, eq=False):
     """The result of `rank`, `shift` and the like: a function of several rows that still needs its `over`."""
 
     def over(
-        self, partition_by: WindowKey = None, *, order_by: WindowKey = None, descending: bool | Sequence[bool] = False
+        self,
+        partition_by: WindowKey = None,
+        *more: builtins.str | Expression,
+        order_by: WindowKey = None,
+        descending: bool | Sequence[bool] = False,
     ) -> Expression:
         """Compute the function for each partition, in `select`, `with_columns` or `filter` of rows with a schema.
 
         Args:
             partition_by: A column name, an expression, or a list of those, which are compared as in `groupby`.
                 By default, all rows are one partition, which one task processes.
+            *more: Further parts of the partition: `over("a", "b")` means `over(["a", "b"])`.
             order_by: The same for the order within a partition, as in `sort`. Ties keep their earlier order.
             descending: True puts the greatest first. It may be a list with one item for each part of `order_by`.
 
@@ -640,7 +632,7 @@ class WindowFunction(Call, frozen=True, eq=False):
             >>> rows.select(x=jr.rank().over(order_by="n", descending=True)).to_arrow().to_pydict()
             {'x': [2, 2, 1]}
         """
-        partition = _window_key("partition_by", partition_by)
+        partition = _window_key("partition_by", partition_by) + _window_key("partition_by", more)
         order = _window_key("order_by", order_by)
         if self.name in RANKS and not order:
             raise SpecError(f'{self}.over() needs the values to rank, as in order_by="score"')
@@ -701,6 +693,7 @@ def _window_key(option: str, key: object) -> tuple[Expression, ...]:
         return ()
 
     fields = key if isinstance(key, list | tuple) else [key]
+    refuse_polars(*fields)
     if not all(isinstance(field, str | Expression) for field in fields):
         allowed = "a column name, an expression such as jr.apply(function, ...), or a list of those"
         raise SpecError(f"over: {option}= must be {allowed}, not {key!r:.200}")
@@ -732,6 +725,7 @@ class WhenClause(msgspec.Struct, frozen=True, eq=False):
 
 
 class _Methods(msgspec.Struct, frozen=True, eq=False):
+    _namespace: ClassVar[str]
     _operand: Expression
 
     def _call(self, name: str, **options: object) -> Expression:
@@ -748,14 +742,18 @@ class _Methods(msgspec.Struct, frozen=True, eq=False):
 
         def __getattr__(self, name):
             methods = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
-            fix = _USE_APPLY_HINT
-            if name == "tz_convert":
-                fix = "to change the zone, use convert_time_zone()"
+            fix = expression_advice(f"{self._namespace}.{name}")
             raise AttributeError(f"there is no method {name!r}; the methods are {methods}; {fix}", name=name, obj=self)
 
+        def __getitem__(self, key):
+            raise TypeError(f".{self._namespace} has no [...]; use .list.get(index) or .struct.field(name)")
 
+
+@advising_methods
 class TextMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.str`. Their arguments are constants, and positions count code points."""
+
+    _namespace = "str"
 
     def contains(self, pattern: str, *, literal: bool = False) -> Expression:
         """Test whether the regular expression `pattern` (RE2) matches anywhere. With `literal`, it is plain text.
@@ -940,8 +938,11 @@ class TextMethods(_Methods, frozen=True, eq=False):
         )
 
 
+@advising_methods
 class TimeMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.dt`. For a timestamp with a zone, they use the local time in that zone."""
+
+    _namespace = "dt"
 
     def year(self) -> Expression:
         """Return the year.
@@ -1090,8 +1091,11 @@ class TimeMethods(_Methods, frozen=True, eq=False):
         return self._call("dt.convert_time_zone", time_zone=checked("dt.convert_time_zone", time_zone, str))
 
 
+@advising_methods
 class StructMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.struct`."""
+
+    _namespace = "struct"
 
     def field(self, name: str) -> Expression:
         """Return the field `name`, which is None where the struct is None.
@@ -1103,8 +1107,11 @@ class StructMethods(_Methods, frozen=True, eq=False):
         return self._call("struct.field", field=checked("struct.field", name, str))
 
 
+@advising_methods
 class ListMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.list`."""
+
+    _namespace = "list"
 
     def get(self, index: int) -> Expression:
         """Return the item at `index`, or None beyond the end. A negative index counts from the end.
@@ -1152,8 +1159,11 @@ class ListMethods(_Methods, frozen=True, eq=False):
         return self._slice("list.slice", offset, length)
 
 
+@advising_methods
 class MapMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.map`."""
+
+    _namespace = "map"
 
     def get(self, key: object) -> Expression:
         """Return the value for `key`, a constant or an expression, or None. A repeated key fails the job.
@@ -1192,6 +1202,7 @@ class MapMethods(_Methods, frozen=True, eq=False):
 # --- starting an expression ------------------------------------------------------------------------------------------
 
 
+@advising
 def col(name: str) -> Expression:
     """Return the expression for the column `name`. The name is taken literally, not as a pattern.
 
@@ -1202,6 +1213,7 @@ def col(name: str) -> Expression:
     return Column(checked("col", name, str))
 
 
+@advising
 def lit(value: object) -> Expression:
     """Return the expression for the constant `value`.
 
@@ -1211,12 +1223,14 @@ def lit(value: object) -> Expression:
         >>> jr.from_items([{"n": 3}]).select(x=jr.lit("text")).collect()
         [{'x': 'text'}]
     """
+    refuse_polars(value)
     if hasattr(value, "over") and not isinstance(value, Expression):
         fix = "use it in aggregate(), or add .over(key) to give each row the result for its key"
         raise SpecError(f"{value} is a reducer, not an expression; {fix}")
     return Literal(literal_value(value))
 
 
+@advising
 def coalesce(*expressions: object) -> Expression:
     """Return the first of the `expressions` that is not None. Each is computed only for the rows that need it.
 
@@ -1229,6 +1243,7 @@ def coalesce(*expressions: object) -> Expression:
     return _combination("coalesce", expressions)
 
 
+@advising
 def min_horizontal(*expressions: object) -> Expression:
     """Return the least of the `expressions` in each row. A string is a column name.
 
@@ -1241,6 +1256,7 @@ def min_horizontal(*expressions: object) -> Expression:
     return _combination("min_horizontal", expressions)
 
 
+@advising
 def max_horizontal(*expressions: object) -> Expression:
     """Return the greatest of the `expressions` in each row. A string is a column name.
 
@@ -1253,6 +1269,7 @@ def max_horizontal(*expressions: object) -> Expression:
     return _combination("max_horizontal", expressions)
 
 
+@advising
 def concat_str(*expressions: object, separator: str = "", ignore_nulls: bool = False) -> Expression:
     """Cast the `expressions` to text, and join them with `separator`. A string is a column name.
 
@@ -1265,6 +1282,7 @@ def concat_str(*expressions: object, separator: str = "", ignore_nulls: bool = F
     return _combination("concat_str", expressions, **_joining("concat_str", separator, ignore_nulls))
 
 
+@advising
 def concat_list(*expressions: object) -> Expression:
     """Return one list with the items of the `expressions`, which are lists or single values.
 
@@ -1278,6 +1296,7 @@ def concat_list(*expressions: object) -> Expression:
     return _combination("concat_list", expressions)
 
 
+@advising
 def from_epoch(column: Expression | str, time_unit: str = "s") -> Expression:
     """Convert the integers in `column`, which count from 1970, to timestamps without a zone.
 
@@ -1312,6 +1331,7 @@ def _field_name(operand: Expression) -> str:
     return operand.name
 
 
+@advising
 def when(*predicates: Expression | str) -> WhenClause:
     """Start `when(a).then(b).when(c).then(d).otherwise(e)`. Several `predicates` must all be true.
 
@@ -1326,6 +1346,7 @@ def when(*predicates: Expression | str) -> WhenClause:
     return WhenClause((_all_of(predicates),))
 
 
+@advising
 def row_number() -> WindowFunction:
     """Number the rows of each partition of a window from 1.
 
@@ -1338,6 +1359,7 @@ def row_number() -> WindowFunction:
     return WindowFunction("row_number", ())
 
 
+@advising
 def rank() -> WindowFunction:
     """Rank the rows of each partition of a window from 1. Ties have the same rank, and leave a gap after it.
 
@@ -1350,6 +1372,7 @@ def rank() -> WindowFunction:
     return WindowFunction("rank", ())
 
 
+@advising
 def dense_rank() -> WindowFunction:
     """Rank the rows of each partition of a window from 1. Ties have the same rank, and leave no gap.
 
@@ -1447,6 +1470,11 @@ def columns_in(expression: Expression) -> tuple[str, ...]:
 
 def functions_in(expression: Expression) -> tuple[object, ...]:
     return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
+
+
+def polars_calls_in(expressions: Iterable[Expression]) -> list[FunctionCall]:
+    nodes = (node for expression in expressions for node in walk(expression))
+    return [node for node in nodes if isinstance(node, FunctionCall) and node.name == POLARS]
 
 
 def windows_in(expression: Expression) -> list[Call]:

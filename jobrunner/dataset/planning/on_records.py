@@ -25,6 +25,7 @@ from jobrunner.dataset.expressions.tree import (
     KnownColumn,
     columns_in,
     operands_of,
+    polars_calls_in,
     substitute,
 )
 from jobrunner.dataset.fields import FieldStep
@@ -95,6 +96,8 @@ class RecordPlanner:
                 return self.with_row_index(node, inputs[0])
             case nodes.WindowNode() | nodes.MapGroupsNode(batch_format=str()) if not self._plan.is_typed(*node.inputs):
                 return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
+            case _ if polars_calls_in(node.expressions) and not self._plan.is_typed(*node.inputs):
+                return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
             case nodes.JoinNode():
                 return self._join(node, *inputs, is_ordered=is_ordered)
         if not node.uses[0].shuffles:

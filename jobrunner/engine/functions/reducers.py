@@ -33,6 +33,7 @@ import msgspec
 from jobrunner.support import window_hook
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.expression_advice import POLARS_STANDS_ALONE
 
 if TYPE_CHECKING:
     from jobrunner.dataset.expressions import tree
@@ -136,13 +137,14 @@ class WindowReducer(FieldReducer, frozen=True):
     def over(
         self,
         partition_by: "tree.WindowKey" = None,
-        *,
+        *more: "str | tree.Expression",
         order_by: "tree.WindowKey" = None,
         descending: bool | Sequence[bool] = False,
     ) -> "tree.Expression":
         """Return an expression that gives each row of a dataset the result for its whole partition.
 
         `partition_by` is a column name, an expression, or a list of those. By default, all rows are one partition.
+        `more` has further parts of it, as in `over("a", "b")`.
         `order_by` and `descending` raise SpecError, because SQL would then compute a running result: use `cum_sum`.
 
         Examples:
@@ -152,10 +154,13 @@ class WindowReducer(FieldReducer, frozen=True):
             {'x': [10, 10, 7]}
         """
         function = window_hook.function_for(type(self), self.field)
-        return function.over(partition_by, order_by=order_by, descending=descending)
+        return function.over(partition_by, *more, order_by=order_by, descending=descending)
 
 
 def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
+    if type(reducer.field).__module__.startswith("polars."):
+        raise SpecError(POLARS_STANDS_ALONE)
+
     is_expression = hasattr(type(reducer.field), "is_not_null")
     if not (is_expression or isinstance(reducer.field, str | None)):
         name = type(reducer).__name__

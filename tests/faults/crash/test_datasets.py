@@ -253,6 +253,32 @@ def test_resumed_table_reuses_only_what_an_edit_has_left_unchanged(tmp_path: Pat
             assert result.status.stages[0].reused == reused, after
 
 
+def test_polars_expression_is_resumed_only_if_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pl = pytest.importorskip("polars")
+
+    def crash(row: object) -> None:
+        raise jr.Fatal("a bug")
+
+    def months(format: str) -> Table:
+        # Polars does not print the format, so the two plans look the same.
+        rows = jr.read_csv(tmp_path / "days.csv").select(month=pl.col("day").str.to_date(format).dt.month())
+        return rows.groupby("month").aggregate(n=jr.Count())
+
+    (tmp_path / "days.csv").write_text("day\n03/04/2026\n")
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
+        for format, month, reused in [("%d/%m/%Y", 4, 1), ("%m/%d/%Y", 3, 0)]:
+            output = tmp_path / f"out{month}"
+            with pytest.raises(jr.TaskError, match="a bug"):
+                months("%d/%m/%Y").map(crash).write_json(output, cluster=cluster.directory)
+            result = months(format).map(dict).write_json(output, cluster=cluster.directory, resume=True)
+            assert list(jr.open_output(output)) == [{"month": month, "n": 1}]
+            assert result.status.stages[0].reused == reused
+
+        monkeypatch.setattr(pl, "__version__", "2.2.99")
+        with pytest.raises(jr.JobrunnerError, match=r"Polars 2\.2\.99, but a worker has Polars"):
+            months("%d/%m/%Y").collect(cluster=cluster.directory)
+
+
 def _characters(rows: Table) -> Table:
     return rows.aggregate(result=jr.Sum(c("text").str.len_chars()))
 

@@ -9,6 +9,7 @@ from decimal import Decimal
 from functools import partial
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
@@ -94,6 +95,34 @@ def test_missing_method_names_fix() -> None:
     for owner, name, message in [(A, "alias", "keyword"), (A, "sum", "jr.Sum"), (A.str, "lower", "to_lowercase")]:
         with pytest.raises(AttributeError, match=message):
             getattr(owner, name)
+
+
+@pytest.mark.parametrize(
+    ("code", "advice"),
+    [
+        ("A.sin()", "if Polars has sin, write the whole expression with pl.col"),
+        ("A.list.sum()", "if Polars has list.sum"),
+        ("jr.sum_horizontal(A)", "if Polars has sum_horizontal"),
+        ("A.n_unique()", "jr.Distinct"),
+        ("jr.len()", "jr.Count"),
+        ("A.fill_null(strategy='zero')", r"takes \(value\); if Polars"),
+        ("A.str.split(',', inclusive=True)", "if Polars"),
+        ("jr.col('a', 'b')", "if Polars"),
+        ("A ^ B", "if Polars"),
+        ("A.list[0]", "list.get"),
+    ],
+)
+def test_what_is_missing_points_to_what_works(code: str, advice: str) -> None:
+    with pytest.raises((AttributeError, TypeError), match=advice):
+        eval(code)
+
+
+def test_over_union_and_filter_take_several_arguments() -> None:
+    first, *others = (jr.from_arrow(pa.table({"a": [1, 2], "b": [b, b]})) for b in (5, 6, 5))
+    rows = first.union(*others).with_columns(n=jr.row_number().over("a", "b"), total=jr.Sum("b").over("a", B))
+    assert rows.filter(A == 1, B == 5).collect() == [{"a": 1, "b": 5, "n": n, "total": 10} for n in (1, 2)]
+    with pytest.raises(jr.SpecError, match="one function"):
+        rows.filter(A == 1, bool)
 
 
 def test_constants_become_plain_values() -> None:

@@ -1,0 +1,104 @@
+"""Advice for what expressions lack: our own spelling if there is one, or else Polars'.
+
+It is not part of `dataset`, because the reducers and the top-level package give it too.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Iterable
+from typing import ParamSpec, TypeVar
+
+_Parameters = ParamSpec("_Parameters")
+_Result = TypeVar("_Result")
+_Class = TypeVar("_Class", bound=type)
+
+NEEDS_SCHEMA = "needs rows with a schema; pass schema= to read_json(), from_items() or the step with your function"
+POLARS_STANDS_ALONE = (
+    "a Polars expression must be a whole argument of select(), with_columns() or filter(), and does not mix with "
+    "jobrunner's; compute it as a column first, and use that column's name here"
+)
+WHOLE_GROUPS = 'map_groups(function, sort_by="time", batch_format="polars"), or "pandas"'
+
+# Our spellings of expression methods. All other names get `polars_advice`.
+_ONE_ROW_FIXES = {
+    "alias": "a keyword to name a result, as in with_columns(name=expression)",
+    "astype": "cast(type)",
+    "between": "is_between(lower_bound, upper_bound)",
+    "dt.to_string": "dt.strftime(format)",
+    "dt.tz_convert": "dt.convert_time_zone(time_zone)",
+    "fillna": "fill_null(value)",
+    "isin": "is_in(constants)",
+    "log10": "log(10)",
+    "str.strptime": "str.to_date(format) or str.to_datetime(format)",
+    **dict.fromkeys(("isna", "isnull"), "is_null()"),
+    **dict.fromkeys(("notna", "notnull"), "is_not_null()"),
+    **dict.fromkeys(("asc", "desc"), "sort(key, descending=True) for the direction"),
+    **dict.fromkeys(("apply", "map_batches", "map_elements", "udf"), "jr.apply(function, *columns, type=)"),
+    **dict.fromkeys(("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "neg"), "the operators + - * / // % **"),
+    **dict.fromkeys(("eq", "ne", "lt", "le", "gt", "ge", "and_", "or_", "not_"), "the operators == != < <= > >= & | ~"),
+}
+_SEVERAL_ROWS_FIXES = {
+    "diff": "expression - expression.shift().over(key, order_by=...)",
+    "lead": "shift(-1).over(key, order_by=...)",
+    "over": "over() directly after our shift(), cum_sum(), jr.row_number(), a rank, or a reducer such as jr.Sum()",
+    "rank": "jr.rank().over(key, order_by=expression)",
+    "first": "aggregate(name=jr.First(expression))",
+    "implode": "aggregate(name=jr.Collect(expression))",
+    "int_range": "with_row_index()",
+    "len": "aggregate(name=jr.Count()), or add .over(key) to that reducer",
+    "n_unique": "aggregate(name=jr.Distinct(expression))",
+    "std": "aggregate(name=jr.Std(expression))",
+    "unique": "the dataset's distinct()",
+    **dict.fromkeys(("median", "quantile"), "aggregate() with jr.Quantile"),
+    **dict.fromkeys(("cum_sum", "cumsum"), "jr.col(name).cum_sum().over(key, order_by=...)"),
+    **dict.fromkeys(("lag", "shift"), "jr.col(name).shift(1).over(key, order_by=...)"),
+    **{name: f"the dataset's {name}()" for name in ("explode", "filter", "limit", "sample", "shuffle", "sort")},
+    **{
+        name: f"aggregate(name=jr.{name.title()}(expression)), or add .over(key) to that reducer"
+        for name in ("count", "max", "mean", "min", "sum")
+    },
+}
+
+
+def expression_advice(name: str) -> str:
+    """Return the way to get a function or a method that expressions lack, such as "sin" or "str.reverse"."""
+    fix = _ONE_ROW_FIXES.get(name) or _SEVERAL_ROWS_FIXES.get(name)
+    return f"use {fix}" if fix else polars_advice(name)
+
+
+def polars_advice(feature: str) -> str:
+    return (
+        f"if Polars has {feature}, write the whole expression with pl.col(): select(), with_columns() and filter() "
+        f"take one that works row by row. Otherwise use jr.apply(), or for several rows groupby(key).{WHOLE_GROUPS}"
+    )
+
+
+def several_rows_advice(methods: Iterable[str]) -> str:
+    """Return our spelling of the first of these methods of a Polars expression that has one."""
+    fixes = (_SEVERAL_ROWS_FIXES[name] for name in methods if name in _SEVERAL_ROWS_FIXES and name != "over")
+    return f"use {next(fixes, f'groupby(key).{WHOLE_GROUPS}')}"
+
+
+def advising(function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
+    """Add advice to the TypeError for arguments that a function of expressions does not have."""
+
+    @functools.wraps(function)
+    def call(*arguments: _Parameters.args, **keywords: _Parameters.kwargs) -> _Result:
+        try:
+            return function(*arguments, **keywords)
+        except TypeError as error:
+            # A further frame means that the arguments fit, and the function's body has raised.
+            if error.__traceback__ and error.__traceback__.tb_next:
+                raise
+            names = ", ".join(name for name in inspect.signature(function).parameters if name != "self")
+            raise TypeError(f"{error}; it takes ({names}); {polars_advice('these arguments')}") from None
+
+    return call
+
+
+def advising_methods(cls: _Class) -> _Class:
+    """Apply `advising` to all public methods of a class."""
+    for name, member in list(vars(cls).items()):
+        if inspect.isfunction(member) and not name.startswith("_"):
+            setattr(cls, name, advising(member))
+    return cls
