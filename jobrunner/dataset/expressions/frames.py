@@ -15,6 +15,7 @@ from jobrunner.data.columns.arrow import (
     copy_if_table,
     decoded,
     map_converter,
+    number_column,
     python_values,
 )
 from jobrunner.data.columns.conversion import conform, conform_batch, in_plain_layout
@@ -204,7 +205,18 @@ def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.
             return column.view(pa.timestamp(column.type.unit, target.tz))
         return column
     if hasattr(values, "__arrow_c_stream__"):  # A chunked array, or a series.
-        return pa.chunked_array(values).combine_chunks()
+        return _combined(pa.chunked_array(values))
     if isinstance(values, list | tuple) or (isinstance(values, np.ndarray) and values.ndim):
         return column_of(list(values), target, name)
     raise Fatal(f"the function returned {values!r:.200} for the column {name!r}, expected an array or a list")
+
+
+def _combined(column: pa.ChunkedArray) -> pa.Array:
+    try:
+        return column.combine_chunks()
+    except pa.ArrowIndexError:
+        # pyarrow imports an empty slice, such as the items of empty lists, with its offset but without its buffers.
+        rebuilt = [
+            in_plain_layout(chunk).take(number_column(np.arange(len(chunk)))) for chunk in column.chunks if chunk
+        ]
+        return pa.concat_arrays(rebuilt)

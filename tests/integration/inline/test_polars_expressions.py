@@ -114,6 +114,13 @@ def test_quotients_do_not_depend_on_the_batches() -> None:
     assert jr.from_arrow(table).select(**quotients).collect(inline=True) == expected
 
 
+@pytest.mark.parametrize("value", [1, "a", {"a": ["b"]}])
+def test_batch_may_have_only_empty_lists(value: object) -> None:
+    table = pa.table({"items": [[value], [], [], [value]]})
+    for expression in (c("items").list.sample(fraction=1, seed=1), c("items").list.reverse(), c("items")):
+        assert jr.from_arrow(table).select(expression).collect(inline=True) == table.to_pylist()
+
+
 def test_other_columns_stay_untouched() -> None:
     table = pa.table(
         {
