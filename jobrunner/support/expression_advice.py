@@ -25,7 +25,7 @@ _ONE_ROW_FIXES = {
     "astype": "cast(type)",
     "between": "is_between(lower_bound, upper_bound)",
     "dt.to_string": "dt.strftime(format)",
-    "dt.tz_convert": "dt.convert_time_zone(time_zone)",
+    "dt.tz_convert": "convert_time_zone()",
     "fillna": "fill_null(value)",
     "isin": "is_in(constants)",
     "log10": "log(10)",
@@ -40,7 +40,7 @@ _ONE_ROW_FIXES = {
 _SEVERAL_ROWS_FIXES = {
     "diff": "expression - expression.shift().over(key, order_by=...)",
     "lead": "shift(-1).over(key, order_by=...)",
-    "over": "over() directly after our shift(), cum_sum(), jr.row_number(), a rank, or a reducer such as jr.Sum()",
+    "over": "over() directly after shift(), cum_sum(), jr.row_number(), a rank, or a reducer such as jr.Sum()",
     "rank": "jr.rank().over(key, order_by=expression)",
     "first": "aggregate(name=jr.First(expression))",
     "implode": "aggregate(name=jr.Collect(expression))",
