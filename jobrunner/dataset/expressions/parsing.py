@@ -14,7 +14,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Mask, integers_of
 from jobrunner.dataset.expressions.arrays import Numbers, is_true
 from jobrunner.dataset.expressions.directives import DIRECTIVES, fields_in, split_format
-from jobrunner.dataset.expressions.errors import Mismatch
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     ScaledIntegers,
     as_array,
@@ -74,7 +74,10 @@ def parse_timestamps(
 
     fix = f"{CUT_DIGITS}, or cast() ISO 8601 to a timestamp in nanoseconds"
     ticks = convert_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type), fix=fix)
-    return as_array(exact_array(ticks, data_type))
+    try:
+        return as_array(exact_array(ticks, data_type))
+    except NoResult as failure:
+        raise NoResult(failure.row, f"{failure}; use a timestamp in microseconds") from None
 
 
 def _candidates(array: pa.Array, *, strict: bool) -> pa.Array:

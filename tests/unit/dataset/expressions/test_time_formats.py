@@ -77,6 +77,7 @@ def test_only_what_is_no_time_becomes_none(text: str, format: str | None) -> Non
     [
         (x.str.to_datetime(strict=False), "2026-11-01T01:30:00Z", "time_zone="),
         (x.cast("timestamp[us]", strict=False), "2026-11-01T01:30:00Z", "time_zone="),
+        (x.cast("timestamp[ns]", strict=False), "9999-12-31", "in microseconds"),
         (x.str.to_date(strict=False), "2026-11-01T01:30", "dt.date"),
         (x.str.to_datetime(strict=False), "2026-11-01T01:30:00.1234567", "replace_all"),
         (x.str.to_datetime("%F %T%.f", strict=False), "2026-11-01 01:30:00.1234567", "replace_all"),
