@@ -24,7 +24,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     with_python_rest,
 )
 from jobrunner.dataset.expressions.single_times import CUT_DIGITS, NotATime, read_in_format, read_iso
-from jobrunner.dataset.expressions.text import as_text, full_matches, only_matching
+from jobrunner.dataset.expressions.text import all_match, as_text, full_matches, only_matching
 from jobrunner.dataset.expressions.time_scanner import scan_times
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import unique_offsets, zone_named
@@ -35,6 +35,8 @@ _MICROSECOND_NS = 1_000
 _DAY_OF_ANY_YEAR = r"(0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31"
 _ISO_DATE = rf"[1-9]\d(\d\d-({_DAY_OF_ANY_YEAR})|(0[48]|[2468][048]|[13579][26])-02-29)"
 ISO_TIME = r"([01]\d|2[0-3]):[0-5]\d(:[0-5]\d(\.\d{1,6})?)?"
+_ISO_NANOSECONDS = ISO_TIME.replace("{1,6}", "{1,9}")
+_NANOSECOND_YEARS = "(1[7-9]|2[01]).*"  # The whole centuries that fit in 64 bits.
 _ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3])(:?[0-5]\d)?)"
 
 
@@ -65,6 +67,11 @@ def parse_timestamps(
         zone_named(data_type.tz)  # Raises Mismatch for an unknown zone.
 
     strings = _candidates(array, strict=strict)
+    if format is None and data_type.unit == "ns":
+        offset = _ISO_OFFSET if data_type.tz else ""
+        if all_match(strings, f"{_ISO_DATE}[T ]{_ISO_NANOSECONDS}{offset}") and all_match(strings, _NANOSECOND_YEARS):
+            return strings.cast(data_type)
+
     ticks, source_ns, is_local = _parse(strings, format, allows_offsets=bool(data_type.tz), strict=strict)
     if data_type.tz and is_local.any():
         per_second = SECOND_NS // source_ns

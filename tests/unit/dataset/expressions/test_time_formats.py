@@ -98,3 +98,10 @@ def test_offset_resolves_skipped_and_repeated_times() -> None:
     times = pa.array([datetime(2026, 2, 27, 2, 30, tzinfo=zone), datetime(2026, 9, 25, 2, 30, tzinfo=zone), None])
     due = evaluated(x.dt.offset_by("30d").dt.strftime("%F %R%z"), times)
     assert due == ["2026-03-29 03:00+0200", "2026-10-25 02:30+0200", None]
+
+
+@pytest.mark.parametrize(("offset", "zone"), [("", None), ("Z", "UTC"), ("-0330", "Asia/Tokyo")])
+def test_nanoseconds_do_not_depend_on_the_batch(offset: str, zone: str | None) -> None:
+    texts = [f"{year}-12-31T23:59:59.{digits}{offset}" for year in (1700, 2199) for digits in (5, 1234567, 123456789)]
+    nanoseconds = x.cast(pa.timestamp("ns", zone)).dt.epoch("ns")
+    assert evaluated(nanoseconds, pa.array(texts)) == evaluated(nanoseconds, pa.array([*texts, "2026-W05-7"]))[:-1]
