@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat, merge_rule_of, part_sink
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -435,7 +435,7 @@ class Job(JobDefinition):
                     f"outputs= cannot have the name {name!r}; "
                     f"a name consists of {OUTPUT_NAME_RULE}, and {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r} are reserved"
                 )
-            if not format.open_sink().writes_rows():
+            if not part_sink(format).writes_rows():
                 raise SpecError(
                     f"the output {name!r} has the format {type(format).__name__}, which writes only pairs; "
                     'use a format for rows, such as "jsonl" or "parquet"'
@@ -472,7 +472,7 @@ class Job(JobDefinition):
             if step.rate_limit is not None and self.rate_limit is not None:
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last_reduce = steps[-1].reduce
-        reason = main_format.open_sink().rows_only_reason()
+        reason = part_sink(main_format).rows_only_reason()
         if reason and isinstance(last_reduce, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce={last_reduce} gives (key, value) pairs, but {reason}; use {fix}")
@@ -527,11 +527,12 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
     # Only a dataset has a summary, and it may use the options below.
-    if graph.dataset_summary:
+    if graph.dataset_summary or not isinstance(format, TransactionalFormat):
         return
-    sink = format.open_sink()
-    refuse_policy(sink.row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
-    if sink.merge_rule() is None:
+    from jobrunner.data.formats.lakehouse.formats import row_policy_of  # Lazy, because few jobs write a table.
+
+    refuse_policy(row_policy_of(format), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
+    if merge_rule_of(format) is None:
         return
     fix = f'write jr.read_json(...).flat_map(function).to_job(jr.{type(format).__name__}(mode="merge", on=...))'
     raise SpecError(f'only a dataset can be written with mode="merge"; {fix}')

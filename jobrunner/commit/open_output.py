@@ -2,13 +2,12 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from jobrunner.commit import reader
 from jobrunner.commit.bad_records import KeptRecords
 from jobrunner.commit.reader import NoOutput, Output, manifest_of
-from jobrunner.commit.registry import TABLE
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat
 from jobrunner.data.formats.registry import resolve_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions, current_storage
@@ -74,8 +73,8 @@ def _open(url: str, name: str, format: OutputFormat | str | None) -> Output:
     if not is_local(url):
         sys.audit(_UNTRACKED_READ_EVENT, url)
     resolved = None if format is None else resolve_format("output_format", format, OutputFormat)
-    if resolved is not None and resolved.open_sink().committer == TABLE:
-        table = _open_table(url, name, resolved)
+    if isinstance(resolved, TransactionalFormat) and not isinstance(resolved, DatabaseFormat):
+        table = _open_table(url, name, cast("LakehouseFormat", resolved))
     else:
         try:
             return _open_directory(url, name, format)

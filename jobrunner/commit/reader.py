@@ -20,7 +20,7 @@ from jobrunner.commit.directory.paths import SUCCESS, directories_of
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lazy_imports import arrow, conversion, pa, row_values, value_batches
-from jobrunner.data.formats.outputs import OutputFormat, StoredPart
+from jobrunner.data.formats.outputs import OutputFormat, StoredPart, part_sink
 from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
 from jobrunner.data.storage.capabilities import open_store
@@ -192,7 +192,7 @@ class Output(NoPublicConstructor):
             format = _format_of(self._manifest, parts[0])
 
         # Rows that the format cannot hold are stored as JSON lines.
-        cannot_hold_rows = self.columns is not None and not format.open_sink().writes_rows()
+        cannot_hold_rows = self.columns is not None and not part_sink(format).writes_rows()
         if cannot_hold_rows:
             return output_format("jsonl")
         return format
@@ -206,14 +206,14 @@ class Output(NoPublicConstructor):
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
-            return self._storage.iterate(lambda: format.open_sink().read_back(self._stored_part(part, {})))
+            return self._storage.iterate(lambda: part_sink(format).read_back(self._stored_part(part, {})))
         return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
         defaults = dict.fromkeys(columns) | _partition_values(part, columns)
-        rows = self._storage.iterate(lambda: format.open_sink().read_rows(self._stored_part(part, columns)))
+        rows = self._storage.iterate(lambda: part_sink(format).read_rows(self._stored_part(part, columns)))
         return (defaults | row if type(row) is dict else row for row in rows)
 
     def _verify_empty(self, part: Part) -> Iterator[object]:
@@ -243,7 +243,7 @@ class Output(NoPublicConstructor):
     def _batches(
         self, format: OutputFormat, part: Part, columns: dict[str, ColumnType], schema: "pa.Schema"
     ) -> Iterator["pa.RecordBatch"]:
-        read_batches = format.open_sink().batch_reader()
+        read_batches = part_sink(format).batch_reader()
         if read_batches is None:
             rows = self._rows(format, part, columns)
             while chunk := list(islice(rows, _BATCH_ROWS)):
@@ -298,7 +298,7 @@ class Output(NoPublicConstructor):
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
             options["format"] = self._pyarrow_dataset_format(first, columns)
-        if "schema" not in options and not (columns and self._format().open_sink().shares_schema):
+        if "schema" not in options and not (columns and part_sink(self._format()).shares_schema):
             options["schema"] = _arrow_schema(paths, options, columns or {})
 
         dataset = pyarrow.dataset.dataset(paths, **options)
@@ -307,7 +307,7 @@ class Output(NoPublicConstructor):
         return dataset
 
     def _pyarrow_dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
-        file_format = self._format().open_sink().pyarrow_dataset_format(columns)
+        file_format = part_sink(self._format()).pyarrow_dataset_format(columns)
         if file_format is None:
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
         return file_format
@@ -595,7 +595,7 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
     if entry is None or entry.type not in BUILT_IN:
         return False
     try:
-        return stored_format(entry, part.name).open_sink().has_line_per_record
+        return part_sink(stored_format(entry, part.name)).has_line_per_record
     except SpecError:
         return False
 

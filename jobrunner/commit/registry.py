@@ -4,6 +4,7 @@ from importlib import import_module
 
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.committer import DirectoryCommitter
+from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
 from jobrunner.data.storage.urls import is_database_url, refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
@@ -11,10 +12,10 @@ from jobrunner.support.spec.plan_values import CommitPlan
 # A URL's default is the first that supports it.
 BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")
 
-# For table formats, such as Delta. The format's sink selects it.
+# For table formats, such as Delta.
 TABLE = "table"
 
-# For PostgreSQL and SQLite. The sink selects it too.
+# For PostgreSQL and SQLite.
 DATABASE = "database"
 
 # The module and class of each committer that is imported on demand. Local outputs need none of them.
@@ -48,6 +49,10 @@ def choose_committer(url: str, preferred: str = "auto") -> type[OutputCommitter]
     if preferred != "auto" and committer_named(preferred).supports(url):
         return committer_named(preferred)
     return next(committer for committer in map(committer_named, BUILT_IN) if committer.supports(url))
+
+
+def table_committer(format: TransactionalFormat) -> type[OutputCommitter]:
+    return committer_named(DATABASE if isinstance(format, DatabaseFormat) else TABLE)
 
 
 def committer_for(plan: CommitPlan) -> OutputCommitter:

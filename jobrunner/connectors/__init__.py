@@ -15,8 +15,8 @@ May use: `commit` and the packages below it. No connector uses another.
 Start reading at `delta/format.py`.
 """
 
-from jobrunner.data.formats.inputs import DataSource, FileSource, ScanSelection, TableScan
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSink, TableSource
+from jobrunner.data.formats.inputs import DataSource, ScanSelection, TableScan
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSource
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.table import (
     DataFile,
@@ -28,6 +28,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TableChange,
     TableContents,
     TableLayout,
+    TableSink,
     TableSnapshot,
     TransactionState,
     object_store_options,
@@ -42,7 +43,6 @@ __all__ = [
     "DataSink",
     "DataSource",
     "FileFooter",
-    "FileSource",
     "JobMark",
     "JobOutcome",
     "Junction",

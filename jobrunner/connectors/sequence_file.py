@@ -22,7 +22,7 @@ from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, compression, pa
 from jobrunner.data.formats.markers import find_marker, sync_marker
 from jobrunner.data.formats.options import check_choice
-from jobrunner.data.formats.outputs import BadOutput, DataSink, OutputFormat, RecordWriter, RowWriter
+from jobrunner.data.formats.outputs import BadOutput, DataSink, OutputFormat, PartSink, RecordWriter, RowWriter
 from jobrunner.data.formats.tabular.tables import open_pairs
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
@@ -103,7 +103,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
         return _SequenceSink(self)
 
 
-class _SequenceSink(DataSink):
+class _SequenceSink(PartSink):
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         return f"spark.sparkContext.sequenceFile('{parts}')"
 

@@ -14,6 +14,8 @@ from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.source_kinds import urls_or_default
+from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import (
     RANKS,
@@ -112,11 +114,12 @@ class ReadNode(Node, frozen=True, eq=False):
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         """Return what is known without opening the source. If it has a `Scan`, that knows all columns."""
-        return RowSchema(input_format(self.source.format).open_source().record_types(), is_open=True)
+        source = input_format(self.source.format).open_source()
+        return RowSchema(source.record_types() if isinstance(source, BuiltInJsonSource) else {}, is_open=True)
 
     def provenance(self) -> Provenance:
         source = input_format(self.source.format).open_source()
-        return self.origin or source.provenance(parse_urls("input", self.source.urls) or source.default_urls)
+        return self.origin or source.provenance(urls_or_default(source.format, parse_urls("input", self.source.urls)))
 
 
 # --- choosing and ordering rows --------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.scans import UnreadableSourceError
+from jobrunner.data.formats.source_kinds import may_know_columns
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.filesystem import storage_errors
@@ -145,7 +146,7 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
     urls = [node.source.urls for node in reads_of(root)]
-    if any(format.open_source().may_know_columns for format in formats):
+    if any(may_know_columns(format) for format in formats):
         preload.append("jobrunner.data.formats.projection")
         inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
         if any(not source.inputs for source in inputs):

@@ -13,6 +13,7 @@ from jobrunner.client.job import Job
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.inputs import FormatWrapper
 from jobrunner.data.formats.registry import input_format, is_built_in
+from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
@@ -101,7 +102,7 @@ def _source_bytes(source: PrunedSource) -> int:
         return _TOO_LARGE_BYTES
     if source.size is not None:
         return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows * _ROW_BYTES)
-    if listing := input_format(source.input.format).open_source().scan_listing:
+    if listing := scan_listing_of(input_format(source.input.format)):
         return sum(map(_input_bytes, listing.files))
     return _TOO_LARGE_BYTES
 

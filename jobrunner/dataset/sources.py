@@ -16,6 +16,7 @@ from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
@@ -445,7 +446,8 @@ def _read(
     parsed_urls = parse_urls("urls", urls)
     if not parsed_urls:
         raise SpecError(f"{method}() needs at least one file, glob, directory or URL")
-    format = format.open_source().for_dataset()
+    if isinstance(csv_source := format.open_source(), BuiltInCsvSource):
+        format = csv_source.for_dataset()
     first_url = shown_url(parsed_urls[0])
     if len(first_url) > _SHOWN_URL_CHARS:
         first_url = f"...{first_url[-_SHOWN_URL_CHARS:]}"

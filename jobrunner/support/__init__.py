@@ -8,6 +8,7 @@
     errors, ids          the exceptions; the ids of jobs, tasks and attempts
     expression_advice    what to write for a method that expressions lack
     extras, failpoints   optional dependencies; the places where a test can stop a process
+    window_hook          how datasets give the reducers their method `over`
 
 May use: no other package of jobrunner.
 Start reading at `errors.py` and `ids.py`.

@@ -82,3 +82,9 @@ def _is_installed(module: str) -> bool:
     except ModuleNotFoundError:
         # The parent package is missing.
         return False
+
+
+class NeedsExtra:
+    """A built-in source or sink whose libraries are optional."""
+
+    required_extra: Extra | None

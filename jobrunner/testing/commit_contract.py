@@ -8,10 +8,9 @@ from typing import BinaryIO, cast
 from uuid import uuid4
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
-from jobrunner.commit.registry import committer_for, committer_named
-from jobrunner.data.formats.lakehouse.formats import TableSink
-from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, Mode, TableChange
-from jobrunner.data.formats.outputs import OutputFormat, writing_rows
+from jobrunner.commit.registry import TABLE, committer_for, committer_named
+from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, Mode, TableChange, TableSink
+from jobrunner.data.formats.outputs import OutputFormat, with_mode, writing_rows
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CommitRefused, SpecError, StagingGone
@@ -81,7 +80,7 @@ class _StagedJob:
     """A job that is ready to commit one row, and that also has the file of a losing attempt."""
 
     def __init__(self, format: OutputFormat, table: str, value: str, key: JobKey | None) -> None:
-        target = committer_named(format.open_sink().committer).validate(OutputRequest(table, "error", format=format))
+        target = committer_named(TABLE).validate(OutputRequest(table, "error", format=format))
         output = OutputPlan(
             target.url,
             "error",
@@ -212,7 +211,7 @@ class _Scenario:
         self._expect([_LATER])
 
     def _stage(self, mode: str, value: str, key: JobKey | None = None) -> _StagedJob:
-        return _StagedJob(self._sink.with_mode(mode), self._table, value, key)
+        return _StagedJob(with_mode(self._sink.format, mode), self._table, value, key)
 
     def _expect(self, values: list[str]) -> None:
         found = sorted(str(row["value"]) for row in self._read_rows(self._table))

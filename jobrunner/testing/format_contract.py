@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.rows import capture_rows, field_names
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
-from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
+from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart, part_sink, writing, writing_rows
 from jobrunner.data.formats.registry import input_format, is_built_in, output_format
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.formats.values.batches import BatchConversionError
@@ -186,7 +186,7 @@ def check_row_format(
     rows = capture_rows(rows)  # Copies them to plain dicts.
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
-    _require(format.open_sink().writes_rows(), f"{type(format).__name__} does not implement open_rows()")
+    _require(part_sink(format).writes_rows(), f"{type(format).__name__} does not implement open_rows()")
 
     null_row = dict.fromkeys(field_names(rows))
     records: Sequence[object]
@@ -261,9 +261,9 @@ class _ScratchPart:
             open=lambda: io.BytesIO(data),
         )
         if self._columns is None:
-            return list(deepcopy(self._format).open_sink().read_back(part))
+            return list(part_sink(deepcopy(self._format)).read_back(part))
         null_row = dict.fromkeys(self._columns)
-        rows = deepcopy(self._format).open_sink().read_rows(replace(part, columns=self._columns))
+        rows = part_sink(deepcopy(self._format)).read_rows(replace(part, columns=self._columns))
         return [null_row | row if type(row) is dict else row for row in rows]
 
 

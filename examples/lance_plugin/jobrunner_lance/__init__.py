@@ -39,6 +39,9 @@ class Lance(connectors.LakehouseFormat, frozen=True, kw_only=True):
 
 
 class LanceSource(connectors.TableSource):
+    # A split names its version and its files, so `resume` may reuse its task.
+    pins_versions = True
+
     def scan(self, urls: Sequence[str], context: jr.ReadContext) -> connectors.TableScan:
         from jobrunner_lance.reading import LanceScan
 

@@ -29,6 +29,7 @@ from jobrunner.cli.output.formatting import job_summary_line, to_json
 from jobrunner.cli.output.stdio import print_outcome, unescaped_output
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
+from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
 from jobrunner.protocol.run_report import describe_no_op_run
@@ -186,10 +187,10 @@ def _load_request(arguments: JobArguments, *, output: object, prints: bool = Fal
     else:
         target = arguments.target()
     job = _with_overrides(target.job, arguments.overrides)
-    sink = output_format(job.output_format).open_sink()
-    if prints and sink.has_own_url:
+    format = output_format(job.output_format)
+    if prints and isinstance(format, DatabaseFormat):
         raise SpecError("--output is required, and names the table; to print rows, use --output-format jsonl")
-    if prints and sink.is_transactional:
+    if prints and isinstance(format, TransactionalFormat):
         job = _with_overrides(job, {"output_format": "jsonl"})
     options = select_options(SubmitOptions, {"name": target.name, **arguments.options, "output": output})
     request = make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)

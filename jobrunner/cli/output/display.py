@@ -14,7 +14,7 @@ from pathlib import Path
 from jobrunner.cli.output.stdio import redirect_to_devnull, unescaped_stderr
 from jobrunner.client.launch.progress_bars import LiveDisplay, can_draw
 from jobrunner.client.launch.progress_lines import PlainDisplay
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.outputs import OutputFormat, part_sink
 from jobrunner.support.errors import JobrunnerError, SpecError
 
 _LOG_POLL_S = 0.5
@@ -74,7 +74,7 @@ class UserOutput:
 def reading_hint(url: str, format: OutputFormat) -> str:
     """Return an expression that reads the main output at `url` with another program, or ""."""
     # The glob excludes _SUCCESS.
-    if not (hint := format.open_sink().reading_hint(f"{url}/part-*", has_rows=False)):
+    if not (hint := part_sink(format).reading_hint(f"{url}/part-*", has_rows=False)):
         return ""
     from jobrunner.commit.reader import manifest_of, open_output
 
@@ -87,7 +87,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     if len(manifest_of(output).outputs) > 1:
         parts += "/main"
     parts += "/*" * len(format.partitioning()) + "/part-*"
-    return format.open_sink().reading_hint(parts, has_rows=output.columns is not None)
+    return part_sink(format).reading_hint(parts, has_rows=output.columns is not None)
 
 
 def print_result(url: str, format: OutputFormat) -> None:
@@ -102,7 +102,7 @@ def print_result(url: str, format: OutputFormat) -> None:
         # The format cannot read its own parts.
         with contextlib.suppress(SpecError):
             # Rows can be printed without decoding if each line names all of its columns, as in unpartitioned JSONL.
-            sink = format.open_sink()
+            sink = part_sink(format)
             is_json = not sink.writes_rows() or not (sink.shares_schema or format.partitioning())
             is_printable = format.is_text and (output.columns is None or is_json)
             if not is_printable:

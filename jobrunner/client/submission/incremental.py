@@ -35,9 +35,13 @@ from jobrunner.commit.lakehouse.loaded_files import (
     shared_paths,
 )
 from jobrunner.commit.lakehouse.protocol import TableJob
-from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
+from jobrunner.data.formats.binary.whole_files import Files
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource, unwrapped
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
-from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
+from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
+from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, as_parquet, table_errors
+from jobrunner.data.formats.source_kinds import shows_file_names
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
@@ -69,7 +73,7 @@ class _ListingArguments(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, source: Source) -> "_ListingArguments":
-        return cls(parse_urls("input", source.urls), source.format.open_source().shows_file_names)
+        return cls(parse_urls("input", source.urls), shows_file_names(source.format))
 
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
         listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
@@ -91,7 +95,7 @@ class _Difference(msgspec.Struct, frozen=True):
 def _check_request(request: JobRequest) -> None:
     """Raise SpecError unless the run can record the files of its incremental sources. Does no I/O."""
     format = request.graph.output_format
-    if not format.open_sink().has_history:
+    if not isinstance(format.open_sink(), ParquetTableSink):
         raise SpecError(
             f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
             f"loaded; for a database, read all rows and write them with {option('mode', 'merge')}"
@@ -112,10 +116,11 @@ def _check_request(request: JobRequest) -> None:
     for source, urls in zip(request.graph.sources, request.input, strict=True):
         if source.incremental is None:
             continue
-        if not (isinstance(source.format, FileInputFormat) or source.format.open_source().has_history):
+        opened = source.format.open_source()
+        if not isinstance(opened, FileSource | ParquetTableSource):
             format_name = type(unwrapped(source.format)).__name__
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
-        if source.format.open_source().pinned_version is not None:
+        if isinstance(opened, ParquetTableSource) and opened.pinned_version is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
@@ -159,7 +164,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if format.mode != "overwrite":
         loaded = read_loaded_files(address, snapshot)
     with table_errors("read", address):
-        if snapshot and loaded.commit and snapshot.was_rolled_back(*loaded.commit):
+        if snapshot and loaded.commit and as_parquet(snapshot).was_rolled_back(*loaded.commit):
             logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
 
     # For each canonical path, the paths with symbolic links that lead to it.
@@ -174,7 +179,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         if source.incremental is None:
             return source
         options = replace(source.incremental, earlier_loads=loaded.loads)
-        if source.format.open_source().has_history:
+        if isinstance(source.format.open_source(), ParquetTableSource):
             tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
             return replace(source, incremental=replace(options, tables=tables))
         return replace(source, incremental=replace(options, files=differences[_ListingArguments.of(source)].new))
@@ -235,7 +240,7 @@ def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
     """Warn if another program has emptied the table, because its record of loaded files still applies."""
     # A load may append to a table that it cannot read.
     with suppress(SpecError), table_errors("read", address):
-        if not snapshot.scan().files:
+        if not as_parquet(snapshot).scan().files:
             logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, _RELOAD)
 
 
@@ -252,7 +257,7 @@ def _has_data(source: Source) -> bool:
     assert source.incremental is not None
     if any(table.scan.files for table in source.incremental.tables):
         return True
-    return source.format.open_source().one_record_per_file or any(file.bytes for file in source.incremental.files)
+    return isinstance(source.format, Files) or any(file.bytes for file in source.incremental.files)
 
 
 def _list_together(all_arguments: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:

@@ -20,6 +20,7 @@ import jobrunner
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext, unwrapped
 from jobrunner.data.formats.registry import is_built_in
@@ -60,7 +61,7 @@ class StoredFiles:
 
         Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
         """
-        if format.open_source().one_record_per_file:
+        if isinstance(format, Files):
             return set(range(len(files)))
         # Without range requests, each split would download the whole file.
         unsplittable = {

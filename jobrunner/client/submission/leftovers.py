@@ -10,8 +10,8 @@ from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.object_store.paths import PROBE
 from jobrunner.commit.recovery import Leftover, OutputLocation
-from jobrunner.commit.registry import choose_committer, committer_named
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.commit.registry import choose_committer, table_committer
+from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password, shown_url
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import JobId
@@ -37,8 +37,8 @@ def clean_up_leftovers(
     """
     try:
         refuse_password(url, "output")
-        if format is not None and (name := format.open_sink().committer):
-            committer = committer_named(name)
+        if isinstance(format, TransactionalFormat):
+            committer = table_committer(format)
             output = committer.locate(OutputRequest(url, "error", format=format))
         else:
             if is_local(url):

@@ -3,7 +3,8 @@
 import msgspec
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
-from jobrunner.commit.registry import choose_committer, committer_named
+from jobrunner.commit.registry import choose_committer, table_committer
+from jobrunner.data.formats.outputs import TransactionalFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.storage.urls import is_database_url
@@ -18,8 +19,8 @@ def choose_output(request: JobRequest, settings: Settings) -> tuple[type[OutputC
     """Return the committer of a job's output, and the request to pass to it. Raises SpecError."""
     graph = request.graph
     require_extras([graph.output_format])
-    if name := graph.output_format.open_sink().committer:
-        committer = committer_named(name)
+    if isinstance(graph.output_format, TransactionalFormat):
+        committer = table_committer(graph.output_format)
     elif is_database_url(request.output):
         raise SpecError("the output is the URL of a database, which needs write_database or the format Database")
     else:

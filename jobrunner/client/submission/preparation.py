@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Unpack, cast
+from typing import TYPE_CHECKING, Unpack, cast, get_args
 
 import msgspec
 
@@ -35,7 +35,9 @@ from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.formats.inputs import FileInputFormat, unwrapped, with_planning
+from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat, with_mode
 from jobrunner.data.formats.registry import require_extras
+from jobrunner.data.formats.source_kinds import scan_listing_of, shows_file_names, urls_or_default
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input, storage_errors
@@ -62,7 +64,7 @@ from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside_task
-from jobrunner.support.spec.plan_values import OpaqueSplit, PlannedInput
+from jobrunner.support.spec.plan_values import FileMode, OpaqueSplit, PlannedInput
 from jobrunner.support.spelling import option
 from jobrunner.support.system.clock import wall_ms
 from jobrunner.support.system.portability import machine_bytes
@@ -231,10 +233,10 @@ def this_user() -> str:
 
 def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
     """Check the option `mode`, and pass it to the format if the output is a table. Raises SpecError."""
-    sink = graph_of(job).output_format.open_sink()
-    if sink.is_transactional:
-        return job._with_output_format(sink.with_mode(mode))
-    if mode not in sink.modes:
+    format = graph_of(job).output_format
+    if isinstance(format, TransactionalFormat):
+        return job._with_output_format(with_mode(format, mode))
+    if mode not in get_args(FileMode):
         raise SpecError(
             f"{option('mode', mode)} needs a Delta, Iceberg or database table as the output; "
             "the modes for files are error, overwrite and overwrite_all"
@@ -285,7 +287,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 
 
 def _urls_of(source: Source) -> tuple[str, ...]:
-    urls = parse_urls("input", source.urls) or source.format.open_source().default_urls
+    urls = urls_or_default(source.format, parse_urls("input", source.urls))
     if not urls:
         raise SpecError("the job has no input; give at least one file, glob, directory or URL, or items")
     if "" in urls:
@@ -350,14 +352,15 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
 def _check_table_is_only_output(graph: JobGraph, settings: Settings) -> None:
     """Reject other outputs beside a table, since no transaction would cover both."""
     formats = {**graph.outputs, **graph.named_outputs}
-    for sink in (format.open_sink() for format in formats.values()):
-        if sink.is_transactional and len(formats) > 1:
-            raise SpecError(f"a job that writes to {sink.description} cannot have named outputs: {', '.join(formats)}")
-        if not sink.keeps_bad_records and (
-            graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records)
-        ):
-            fix = 'set on_error and input.bad_records to "fail" or "skip"'
-            raise SpecError(f"{sink.description} has no place for kept records; {fix}")
+    for format in formats.values():
+        if isinstance(format, TransactionalFormat) and len(formats) > 1:
+            output = "a database" if isinstance(format, DatabaseFormat) else "a table"
+            raise SpecError(f"a job that writes to {output} cannot have named outputs: {', '.join(formats)}")
+
+    keeps_records = graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records)
+    if keeps_records and isinstance(graph.output_format, DatabaseFormat):
+        fix = 'set on_error and input.bad_records to "fail" or "skip"'
+        raise SpecError(f"a database has no place for kept records; {fix}")
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:
@@ -476,16 +479,14 @@ def _list_input(
     from jobrunner.engine.planner.build import logged_bytes_max
 
     sources = request.graph.sources
-    sources_with_file_names = {
-        index for index, source in enumerate(sources) if source.format.open_source().shows_file_names
-    }
+    sources_with_file_names = {index for index, source in enumerate(sources) if shows_file_names(source.format)}
     file_urls = _file_urls(request)
 
     prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
         # A dataset has already listed and chosen its files.
-        if scan_listing := source.format.open_source().scan_listing:
+        if scan_listing := scan_listing_of(source.format):
             prelisted[index] = scan_listing.files
             warnings += scan_listing.warnings
 

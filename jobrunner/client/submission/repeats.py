@@ -15,6 +15,7 @@ from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.source_kinds import shows_file_names
 from jobrunner.data.storage.filesystem import preload, storage_errors
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.planning_cache import clear_planning_cache, planning_cache_scope
@@ -64,7 +65,7 @@ def _prefetch_for_planning(request: JobRequest, settings: Settings, stack: ExitS
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
             # Do not wait for this call on exit, so that a slow listing cannot delay an error.
-            BackgroundCall(partial(list_inputs, urls, as_records=format.open_source().shows_file_names))
+            BackgroundCall(partial(list_inputs, urls, as_records=shows_file_names(format)))
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:

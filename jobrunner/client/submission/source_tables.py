@@ -5,7 +5,14 @@ from collections.abc import Iterable, Mapping
 
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.increments import TableIncrement, scan_appended
-from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import (
+    BrokenHistoryError,
+    CatalogTableSink,
+    TableAddress,
+    TableSnapshot,
+    as_parquet,
+    table_errors,
+)
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.graph.stages import Source
 from jobrunner.protocol.run_options import parse_urls
@@ -23,7 +30,7 @@ def find_increments(
     for url in parse_urls("input", source.urls):
         address = format.open_sink().address(url)
         with table_errors("read", address):
-            snapshot = load_snapshot(address)
+            snapshot = as_parquet(load_snapshot(address))
             if output is not None and snapshot.location == output.location:
                 raise SpecError(
                     f"incremental: {address} is also the output, so each run would read the last one's rows"
@@ -77,7 +84,7 @@ def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple
 def _table_names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
     """Return the names by which a later run notices that another table has replaced this one."""
     # Some catalogs give each table a new location.
-    if address.sink.has_catalog:
+    if isinstance(address.sink, CatalogTableSink):
         catalog = [address.catalog.get(key, "") for key in ("name", "uri", "warehouse")]
         return snapshot.location, " ".join([*catalog, address.name])
 

@@ -39,19 +39,23 @@ from jobrunner.data.formats.lakehouse.formats import (
     InputTable,
     LakehouseFormat,
     open_table,
+    partition_fields_of,
     planned_snapshot,
 )
 from jobrunner.data.formats.lakehouse.output import LakehouseOutput
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITE_MODES,
+    CatalogTableSink,
     JobOutcome,
     LakehouseTarget,
     TableAddress,
     TableSnapshot,
+    directory_problem,
     table_errors,
 )
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.options import hints_of
+from jobrunner.data.formats.outputs import merge_rule_of
 from jobrunner.data.formats.registry import load_format, require_extras
 from jobrunner.data.storage.capabilities import probe_create
 from jobrunner.data.storage.filesystem import exists
@@ -142,7 +146,7 @@ class LakehouseCommitter(OutputCommitter):
         target = LakehouseTarget(
             address=address,
             mode=mode,
-            partition=format.open_sink().partition_fields(),
+            partition=partition_fields_of(format),
             layout=layout,
             read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
@@ -152,7 +156,7 @@ class LakehouseCommitter(OutputCommitter):
         if request.schema:
             derived_schema = row_values.decode_arrow_schema(request.schema)
         declared_schema = format.row_schema()
-        rule = format.open_sink().merge_rule()
+        rule = merge_rule_of(format)
         if rule is not None and declared_schema is not None:
             declared_schema = rule.stored_schema(declared_schema)
         target = plan_layout(target, declared=declared_schema, derived=derived_schema)
@@ -250,7 +254,7 @@ class LakehouseCommitter(OutputCommitter):
         # Fail before any work, instead of at the commit.
         try:
             require_extras([self._target.address.sink.format], where="on this worker")
-            if self._target.address.sink.has_catalog and not self._target.address.catalog_file:
+            if isinstance(self._target.address.sink, CatalogTableSink) and not self._target.address.catalog_file:
                 with table_errors("open, on this worker,", self._target.address):
                     open_table(self._target.address).load()
         except SpecError as error:
@@ -394,10 +398,10 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
             names = sorted(os.listdir(location))
     else:
         can_create = probe_location(probe_create, location, request.input.files)
-        if not address.sink.has_catalog and not can_create:
+        if not isinstance(address.sink, CatalogTableSink) and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:
             refuse_nested(location)
             names = [path.partition("/")[0] for path in open_directory(location).files("")]
-    if problem := address.sink.directory_problem(location, names):
+    if problem := directory_problem(address.sink, location, names):
         raise SpecError(f"output: {problem}")

@@ -29,7 +29,7 @@ from jobrunner.commit.open_output import configured_storage
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import contains_type
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
-from jobrunner.data.formats.lakehouse.parquet_tables import ParquetTableSink
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
 from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, schema_mismatch
@@ -42,6 +42,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TableChange,
     TableLayout,
     TableSnapshot,
+    as_parquet,
     table_errors,
 )
 from jobrunner.data.formats.lakehouse.writer import DataFileWriter, inspect_file
@@ -129,7 +130,7 @@ class _Compaction:
             raise SpecError(f"jobrunner cannot compact {address}; use the tools of its format")
         self._sink = address.sink
         self._address = address
-        self._snapshot = load_snapshot(address)
+        self._snapshot = as_parquet(load_snapshot(address))
 
         settings = checked_settings(configured_options().get("settings")).output
         check_file_system(self._snapshot.location, settings, role="table")
@@ -203,6 +204,7 @@ class _Compaction:
     def _commit(self, snapshot: TableSnapshot | None, mark: JobMark) -> None:
         if snapshot is None or (snapshot.table_id, snapshot.location) != (self._snapshot.table_id, self._directory.url):
             raise SpecError(f"{self._address} was dropped, replaced or moved during the compaction")
+        snapshot = as_parquet(snapshot)
         if schema_mismatch(list(self._schema), list(snapshot.compacted_schema())):
             raise SpecError(f"the columns of {self._address} changed during the compaction: run it again")
         # If another writer has removed a file or deleted rows from it, our copy would bring those rows back.

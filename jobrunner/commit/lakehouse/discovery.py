@@ -10,7 +10,14 @@ from collections.abc import Iterable
 from jobrunner.commit.lakehouse.directory import STAGING, TableDirectory, open_directory
 from jobrunner.commit.lakehouse.protocol import read_json
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, planned_snapshot, stored_address
-from jobrunner.data.formats.lakehouse.table import TableAddress, is_identifier, table_errors
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
+from jobrunner.data.formats.lakehouse.table import (
+    CatalogTableSink,
+    TableAddress,
+    is_identifier,
+    recorded_address,
+    table_errors,
+)
 from jobrunner.data.formats.registry import CATALOG_TABLE, TABLES, resolve_format
 from jobrunner.data.storage.filesystem import exists, is_directory
 from jobrunner.data.storage.urls import canonical_url
@@ -44,7 +51,8 @@ def find_table(url: str) -> TableAddress | None:
 def find_table_by_log(url: str) -> TableAddress | None:
     """Return the table at a canonical URL if it has the log of a built-in format. Raises OSError."""
     for address in (TableAddress(kind, url) for kind in TABLES):
-        if address.sink.log_directory and is_directory(f"{url}/{address.sink.log_directory}"):
+        sink = address.sink
+        if isinstance(sink, ParquetTableSink) and sink.log_directory and is_directory(f"{url}/{sink.log_directory}"):
             return address
     return None
 
@@ -58,14 +66,14 @@ def submitted_address(directory: TableDirectory, job: JobId) -> TableAddress | N
     """Return the address in a job's sentinel, or None if it has no sentinel."""
     sentinel = f"{STAGING}/{job}/SUBMITTED"
     address = read_json(directory, sentinel, TableAddress)
-    return address and address.sink.recorded_address(address, directory=directory.url, record=sentinel)
+    return address and recorded_address(address, directory=directory.url, record=sentinel)
 
 
 def location_of(url: str, format: LakehouseFormat | None = None) -> str:
     """Resolve a path or an identifier to the table's directory. With `format`, the table need not exist yet."""
     if format is None and _names_catalog_entry(url):
         format = _catalog_format()
-    if format is None or not (format.open_sink().has_catalog and is_identifier(url)):
+    if format is None or not (isinstance(format.open_sink(), CatalogTableSink) and is_identifier(url)):
         return canonical_url(url)
 
     address = format.open_sink().address(url)

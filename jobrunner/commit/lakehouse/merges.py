@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.table import Footprint, LakehouseTarget, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import Footprint, LakehouseTarget, TableSnapshot, as_parquet, table_errors
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.storage.urls import shown_url
@@ -113,7 +113,7 @@ def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSn
 def _deletions_at_submission(target: LakehouseTarget) -> dict[str, _Deletions]:
     if target.merged_version is None or target.merged_version < 0:
         return {}
-    scan = load_snapshot(target.address, target.merged_version).scan()
+    scan = as_parquet(load_snapshot(target.address, target.merged_version)).scan()
     return {file.url: _deletions_of(file) for file in scan.files}
 
 

@@ -48,6 +48,7 @@ from jobrunner.commit.manifest import (
 )
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import open_table
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
 from jobrunner.data.formats.lakehouse.table import (
     ADDRESS_FILE,
     DataFile,
@@ -351,7 +352,7 @@ class TableJob:
 
     def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
         """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
-        if not self.address.sink.log_directory:
+        if not (isinstance(self.address.sink, ParquetTableSink) and self.address.sink.log_directory):
             # Nothing else identifies the table in this directory.
             self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
         if version is None:

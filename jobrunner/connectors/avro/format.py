@@ -29,6 +29,7 @@ from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.outputs import (
     BadOutput,
     DataSink,
+    PartSink,
     RecordWriter,
     RowWriter,
     StoredPart,
@@ -39,7 +40,7 @@ from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, Column
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import BadInput, SpecError
-from jobrunner.support.extras import Extra
+from jobrunner.support.extras import Extra, NeedsExtra
 from jobrunner.support.spec.plan_values import InputFile
 
 MAGIC = b"Obj\x01"
@@ -125,7 +126,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         return AvroSink(self)
 
 
-class AvroSink(DataSink):
+class AvroSink(PartSink, NeedsExtra):
     format: Avro
     required_extra = _EXTRA
 
@@ -139,7 +140,7 @@ class AvroSink(DataSink):
 
     def _stored_records(self, part: StoredPart) -> Iterator[Any]:
         _EXTRA.require("the format Avro")
-        return DataSink.read_back(self, part)
+        return PartSink.read_back(self, part)
 
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.format.partition_by:
@@ -150,7 +151,6 @@ class AvroSink(DataSink):
 class AvroSource(ColumnarSource):
     format: Avro
     measured_bytes_max = 1 << 19  # Larger sources are not read to find their decoded size: decoding is slow.
-    required_extra = _EXTRA
     is_cheap_to_repeat = False
 
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:

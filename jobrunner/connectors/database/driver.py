@@ -22,6 +22,7 @@ from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.options import normalize_column_names
 from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.source_kinds import QuerySource
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, StorageFailed
@@ -54,7 +55,6 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
     partition_on: str | None
     columns: tuple[str, ...]
     schema: pa.Schema | None
-    required_columns: tuple[str, ...] = ()  # The columns that the dataset was planned to read.
 
     def __post_init__(self) -> None:
         if (self.table is None) == (self.query is None):
@@ -81,9 +81,6 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         for number, condition in enumerate(conditions, 1):
             name = self.name if len(conditions) == 1 else f"{self.name}, range {number} of {len(conditions)}"
             yield InputSplit(name, self._select(condition).encode())
-
-    def with_columns(self, schema: pa.Schema) -> "DriverQuery":
-        return msgspec.structs.replace(self, required_columns=tuple(schema.names))
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch | dict[str, object]]:
         # Drivers do not agree on which errors are transient, so the task is retried after any of them.
@@ -131,9 +128,6 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
             return (
                 f"{self.name} has the columns {names}, but schema= has {self.schema.names}; select them with columns="
             )
-        for name in self.required_columns:
-            if name not in names:
-                return f"{self.name} no longer has the column {name!r}"
         return ""
 
     def _bounds(self, column: str) -> ColumnRange | None:
@@ -183,9 +177,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         return _DriverSource(self)
 
 
-class _DriverSource(DataSource):
-    has_unsized_work = True
-    pins_versions = False
+class _DriverSource(QuerySource):
     format: DriverQuery
 
     def provenance(self, urls: Sequence[str]) -> Provenance:

@@ -1,4 +1,4 @@
-"""The format `Database`, its source and sink, and the tables that its options select."""
+"""The format `Database`, its source, and the tables that its options select."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import force_setattr, replace
 
 from jobrunner.connectors.database.address import (
-    EXTRAS,
     DatabaseAddress,
     DatabaseError,
     Relation,
@@ -20,14 +19,15 @@ from jobrunner.connectors.database.address import (
 )
 from jobrunner.connectors.database.output import DatabaseOutput
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, Mode
-from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, TableScan
+from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, TableScan, overrides
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, normalize_column_names
-from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.outputs import DatabaseFormat, DataSink, RowWriter, merge_rule_of
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.scans import ScanFilter, UnreadableSourceError
+from jobrunner.data.formats.source_kinds import QuerySource
 from jobrunner.data.storage.urls import is_database_url, shown_url
 from jobrunner.support.errors import SpecError
 
@@ -35,7 +35,7 @@ from jobrunner.support.errors import SpecError
 _QUERY = "query"
 
 
-class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
+class Database(msgspec.Struct, InputFormat, DatabaseFormat, frozen=True):
     """A table in PostgreSQL or SQLite. It needs the extra `postgresql` or `sqlite`.
 
     On input, a record is a row as a dict. On output, the job's rows become visible in one transaction, exactly once.
@@ -101,27 +101,18 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         return self._new_table_output().open_rows(stream, schema)
 
     def _new_table_output(self) -> DatabaseOutput:
-        """Return an output that assumes a new table, for runs that never connect, such as `run_inline`."""
         table = TableName("", self.table or "table")
-        return DatabaseOutput(
-            DatabaseTarget(parse_address(self.url), table, self.mode, merge=self.open_sink().merge_rule())
-        )
+        return DatabaseOutput(DatabaseTarget(parse_address(self.url), table, self.mode, merge=merge_rule_of(self)))
 
     def open_sink(self) -> DataSink:
-        return SqlSink(self)
+        return self._new_table_output().open_sink()
 
     def open_source(self) -> SqlSource:
         return SqlSource(self)
 
 
-class SqlSource(DataSource):
+class SqlSource(QuerySource):
     format: Database
-    has_unsized_work = True
-    pins_versions = False
-
-    def __init__(self, format: Database) -> None:
-        super().__init__(format)
-        self.required_extra = EXTRAS[parse_address(format.url).kind]
 
     @property
     def default_urls(self) -> tuple[str, ...]:
@@ -146,7 +137,7 @@ class SqlSource(DataSource):
 
     def scan(self, urls: Sequence[str], context: ReadContext) -> TableScan | None:
         # A user's subclass may produce records that do not match the table.
-        if type(self.format) is not Database:
+        if overrides(self.format, "splits", "read_split", "table_schema"):
             return super().scan(urls, context)
         try:
             require_extras([self.format])
@@ -173,24 +164,6 @@ class SqlSource(DataSource):
         from jobrunner.connectors.database import reading
 
         return reading.read_split(parse_address(self.format.url), split)
-
-
-class SqlSink(DataSink):
-    format: Database
-    modes = get_args(Mode)
-    committer = "database"
-    description = "a database"
-    has_own_url = merges_itself = parses_text = True
-    keeps_bad_records = False
-
-    def __init__(self, format: Database) -> None:
-        super().__init__(format)
-        self.required_extra = EXTRAS[parse_address(format.url).kind]
-
-    def merge_rule(self) -> MergeRule | None:
-        if self.format.mode != "merge":
-            return None
-        return MergeRule(tuple(self.format.on), self.format.sequence_by, self.format.delete_if)
 
 
 def check_sql_options(format: InputFormat, *options: str) -> None:

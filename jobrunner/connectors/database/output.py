@@ -9,7 +9,8 @@ import msgspec
 from jobrunner.connectors.database.address import EXTRAS
 from jobrunner.connectors.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.outputs import DataSink, OutputFormat, PartSink, RowWriter
+from jobrunner.support.extras import NeedsExtra
 
 
 class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
@@ -41,7 +42,7 @@ class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return _PlannedDatabaseSink(self)
 
 
-class _PlannedDatabaseSink(DataSink):
+class _PlannedDatabaseSink(PartSink, NeedsExtra):
     format: DatabaseOutput
     name = "Database"
 

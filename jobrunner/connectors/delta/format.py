@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSink, TableSource
-from jobrunner.data.formats.lakehouse.parquet_tables import ParquetTableSink, ParquetTableSource
-from jobrunner.data.formats.lakehouse.table import LakehouseTable, TableAddress
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSource
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
+from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
+from jobrunner.data.formats.lakehouse.table import LakehouseTable, TableAddress, TableSink
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.support.extras import Extra
 

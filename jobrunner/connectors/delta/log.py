@@ -52,6 +52,7 @@ from jobrunner.data.formats.lakehouse.table import (
     JobOutcome,
     LakehouseTable,
     Mode,
+    ParquetSnapshot,
     PartitionField,
     TableAddress,
     TableChange,
@@ -185,7 +186,7 @@ class DeltaLog(LakehouseTable):
         return TransactionState.OPEN
 
 
-class _DeltaSnapshot(TableSnapshot):
+class _DeltaSnapshot(ParquetSnapshot):
     def __init__(self, address: TableAddress, table: DeltaTable, options: dict[str, str]) -> None:
         self.version = table.version()
         self.location = address.name

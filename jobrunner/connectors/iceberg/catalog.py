@@ -73,6 +73,7 @@ from jobrunner.data.formats.lakehouse.table import (
     JobOutcome,
     LakehouseTable,
     Mode,
+    ParquetSnapshot,
     PartitionField,
     TableAddress,
     TableChange,
@@ -360,7 +361,7 @@ def _schema_and_spec(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
     return schema, PartitionSpec(*fields)
 
 
-class _IcebergSnapshot(TableSnapshot):
+class _IcebergSnapshot(ParquetSnapshot):
     def __init__(self, catalog: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
         self._catalog = catalog
         self._address = catalog.address

@@ -8,9 +8,17 @@ from typing import Any
 
 from msgspec.structs import force_setattr
 
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSink, TableSource, stored_address
-from jobrunner.data.formats.lakehouse.parquet_tables import ParquetTableSink, ParquetTableSource
-from jobrunner.data.formats.lakehouse.table import LakehouseTable, PartitionField, TableAddress, is_identifier
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSource, stored_address
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
+from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
+from jobrunner.data.formats.lakehouse.table import (
+    CatalogTableSink,
+    LakehouseTable,
+    PartitionField,
+    TableAddress,
+    TableSink,
+    is_identifier,
+)
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.storage.urls import canonical_url, shown_url
@@ -66,13 +74,11 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
         return IcebergSink(self)
 
 
-class IcebergSink(ParquetTableSink):
+class IcebergSink(ParquetTableSink, CatalogTableSink):
     format: Iceberg
     kind = "iceberg"
     required_extra = Extra("iceberg", ("pyiceberg",))
     data_prefix = "data/{job}/"
-    has_catalog = has_field_ids = True
-    keeps_partition_columns = derives_partitions = True
     uncompactable_features = "a partitioning by a float, a dropped column or an unknown transform"
 
     def address(self, url: str) -> TableAddress:
@@ -90,11 +96,11 @@ class IcebergSink(ParquetTableSink):
 
         return TableAddress(self.kind, url, trust(catalog_properties(self.format.catalog)))
 
-    def recorded_address(self, address: TableAddress, *, directory: str, record: str) -> TableAddress:
+    def trusted_address(self, address: TableAddress, record_url: str) -> TableAddress:
         require_extras([self.format])
         from jobrunner.connectors.iceberg.trust import trusted_catalog
 
-        return TableAddress(self.kind, address.name, trusted_catalog(address, f"{directory}/{record}"))
+        return TableAddress(self.kind, address.name, trusted_catalog(address, record_url))
 
     def open_table(self, address: TableAddress) -> LakehouseTable:
         from jobrunner.connectors.iceberg.catalog import IcebergCatalog
@@ -121,6 +127,27 @@ class IcebergSink(ParquetTableSink):
             return PartitionField(match["source"], f"{match['sized']}[{match['size']}]")
 
         return tuple(map(parse, self.format.partition_by))
+
+    def transform(self, column: pa.Array, transform: str, result_type: pa.DataType) -> pa.Array:
+        from pyiceberg import transforms, types
+
+        data_type = column.type
+        source: types.IcebergType = types.LongType()
+        if pa.types.is_string(data_type):
+            source = types.StringType()
+        elif pa.types.is_timestamp(data_type):
+            source = types.TimestampType()
+            column = column.view(pa.int64())
+        elif pa.types.is_date32(data_type):
+            source = types.DateType()
+            column = column.view(pa.int32())
+        elif pa.types.is_binary(data_type):
+            source = types.BinaryType()
+
+        function = transforms.parse_transform(transform).transform(source)
+        encoded = column.dictionary_encode()
+        values = pa.array(list(map(function, encoded.dictionary.to_pylist())), result_type)
+        return values.take(encoded.indices)
 
 
 def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:

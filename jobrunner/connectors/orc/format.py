@@ -27,7 +27,7 @@ from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RUL
 from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, SMALL_BYTES, RemoteFile, remote_file_of
 from jobrunner.support.errors import SpecError
-from jobrunner.support.extras import Extra, install_command
+from jobrunner.support.extras import Extra, NeedsExtra, install_command
 from jobrunner.support.spec.plan_values import InputFile
 
 _TIMESTAMPS = (OrcTypeKind.TIMESTAMP, OrcTypeKind.TIMESTAMP_INSTANT)
@@ -71,7 +71,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
         return OrcSource(self)
 
 
-class OrcSource(ColumnarSource):
+class OrcSource(ColumnarSource, NeedsExtra):
     format: Orc
     magic = b"ORC"
     concatenation_marker = b"\x82\xf4\x03\x03ORC"

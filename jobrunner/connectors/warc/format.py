@@ -35,7 +35,7 @@ from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.storage.filesystem import BlockStream
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
-from jobrunner.support.extras import Extra
+from jobrunner.support.extras import Extra, NeedsExtra
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
@@ -106,7 +106,7 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
         return _WarcSource(self)
 
 
-class _WarcSource(FileSource):
+class _WarcSource(FileSource, NeedsExtra):
     required_extra = Extra("warc", ("warcio",))
 
 

@@ -1,6 +1,7 @@
 """Input and output formats: conversion between bytes and records. `storage` provides the bytes.
 
 inputs, outputs    the public interfaces, and the code that calls them
+source_kinds       what the planner knows about some built-in sources
 scans              the filters that a source receives
 provenance         what the guards of a write know about an input
 options            the checks of options that formats share, and the internal options that a dataset's planner sets

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import io
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence, Set
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import copy
 from functools import lru_cache, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, TypeVar, cast, overload
 
 import msgspec
 
@@ -50,7 +50,6 @@ from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, RemoteFile
 from jobrunner.data.storage.urls import compression_of, is_local, shown_url
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
-from jobrunner.support.extras import Extra
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import (
     UNSIZED,
@@ -64,7 +63,7 @@ from jobrunner.support.spec.plan_values import (
 from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
-    from jobrunner.data.storage.listing import Listing
+    pass
 
 logger = logging.getLogger(__name__)
 
@@ -330,8 +329,9 @@ class InputFormat:
     def with_columns(self, schema: pa.Schema) -> InputFormat:
         """Return a format that reads only the columns of `schema`, a possibly empty subset of `table_schema`.
 
-        Its batches may have other columns too, in any order, and may lack those that a file lacks. The caller selects
-        the columns, fills in None and widens the types, so the default of reading everything is correct.
+        Its batches may have other columns too, in any order. The caller selects the columns and widens the types, so
+        the default of reading everything is correct. A batch that lacks a column fails the job, unless the
+        `table_schema` of its file alone, which the task then asks for, lacks it too. Its values are then None.
         """
         return self
 
@@ -375,32 +375,17 @@ class TableScan:
 
 
 class DataSource:
-    """How a format is read, and what the planner may expect of it. A subclass implements `scan` and `read_split`.
+    """How a format is read. A subclass implements `scan` and `read_split`.
 
     A source is opened whenever it is needed, in any process, so it holds nothing but its format.
 
     Attributes:
         format: The format, which holds the options.
-        required_extra: The extra of jobrunner that must be installed, if any.
-        has_unsized_work: True if the input's size does not predict the work. Each worker slot then gets a task.
-        splits_evenly: True if it gives as many splits as requested. Otherwise a dataset may call `splits` to find out.
-        pins_versions: False if a later run may read other records from the same split, which is then never reused.
-        has_history: True if an incremental job can ask for the rows that were appended since a version.
-        pinned_version: The version of a table that the options name, if any.
-        one_record_per_file: True if files are neither split nor opened, and empty files are records too.
-        scan_work: The estimated work, if a dataset has measured the files.
-        scan_listing: The files to read, if a dataset has chosen them.
+        pins_versions: Set it to True if a split's `data` names the version of its rows, so that a later run reads the
+            same rows from an equal split. Only then does `resume` reuse the finished tasks of this source.
     """
 
-    required_extra: Extra | None = None
-    has_unsized_work = False
-    splits_evenly = False
-    pins_versions = True
-    has_history = False
-    pinned_version: int | None = None
-    one_record_per_file = False
-    scan_work: ScanWork | None = None
-    scan_listing: Listing | None = None
+    pins_versions = False
 
     def __init__(self, format: InputFormat) -> None:
         self.format = format
@@ -411,7 +396,7 @@ class DataSource:
         Raises SpecError or OSError.
         """
         schema = self.format.table_schema((), context)
-        return None if schema is None else _FormatScan(self, urls, schema, context)
+        return None if schema is None else FormatScan(self.format, urls, schema)
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         """Return the splits for a `Job`, which reads all columns and rows."""
@@ -421,114 +406,46 @@ class DataSource:
         return scan.select(scan.schema.names, ScanFilter()).splits(context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
-        """Yield the record batches of a split, in a task. Every attempt must get the same rows in the same order."""
+        """Yield the record batches of a split, in a task.
+
+        Every attempt must get the same rows in the same order. A batch that lacks a selected column fails the job.
+        """
         raise NotImplementedError
 
     def provenance(self, urls: Sequence[str]) -> Provenance:
         """Describe the input for the guards of a write. Do not read it, since it may be gone when a job is repeated."""
-        files = urls if isinstance(self.format, FileInputFormat) else ()
-        return Provenance(identity=tuple(urls), files=tuple(files))
+        return Provenance(identity=tuple(urls))
 
     def is_missing(self, urls: Sequence[str]) -> bool:
         """Return True if the input is a table that has not been created yet. Raises SpecError if that is unknown."""
         return False
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        """Return upper bounds for some columns of the format's `table_schema`, or None if that would be slow."""
-        return None
 
-    def for_dataset(self) -> InputFormat:
-        """Return the format with the defaults that a dataset needs, where they differ from those of a `Job`."""
-        return self.format
-
-    def with_long_lists(self) -> InputFormat | None:
-        """Return a format whose lists of records are long enough to become record batches, or None."""
-        return None
-
-    def record_types(self) -> dict[str, pa.DataType]:
-        """Return the types that some fields are known to have even without a scan. Does no I/O."""
-        return {}
-
-    def declared_types(self) -> dict[str, pa.DataType]:
-        """Return the column types that the options state."""
-        return {}
-
-    def has_rows(self, files: Sequence[InputFile], context: ReadContext) -> bool:
-        """Return False if the files have no row, and so cannot tell the types of their columns."""
-        return True
-
-    def absent_fields(
-        self, files: Sequence[InputFile], names: Set[str], context: ReadContext, *, blocks_per_file: int | None
-    ) -> list[str]:
-        """Return those of `names` that no record has, if the source `omits_nulls` and there are any records."""
-        return []
-
-    @property
-    def declares_schema(self) -> bool:
-        """True if the user has given a whole schema, so that its absent fields deserve no warning."""
-        return False
-
-    @property
-    def omits_nulls(self) -> bool:
-        """True if a record may leave out a field to say that it is None, as in JSON."""
-        return False
-
-    @property
-    def parses_text(self) -> bool:
-        """True if all values are stored as text, as in CSV, so that the output table can choose their types."""
-        return False
-
-    @property
-    def infers_types(self) -> bool:
-        """False if text, such as the names of directories, stays text unless its type is declared."""
-        return self.may_know_columns
-
-    @property
-    def may_know_columns(self) -> bool:
-        """False if the input never has a schema, so that planning need not look at it."""
-        if type(self).scan is not DataSource.scan:
-            return True
-        table_schema = type(self.format).table_schema
-        if type(self.format).__module__.startswith("jobrunner."):
-            return table_schema is not InputFormat.table_schema
-        # A user's subclass may produce records that do not match an inherited schema.
-        return not table_schema.__module__.startswith("jobrunner.")
-
-    @property
-    def default_urls(self) -> tuple[str, ...]:
-        """The input to read if the run does not name any."""
-        return ()
-
-    @property
-    def chooses_splits(self) -> bool:
-        """True if `FileSource.split_starts`, not the planner, chooses where files are split."""
-        return False
-
-    @property
-    def shows_file_names(self) -> bool:
-        """True if user functions see file names. Each link to the same file is then a separate input."""
-        return self.one_record_per_file or self.chooses_splits
-
-    @property
-    def can_seek_to_row(self) -> bool:
-        """True if, when tasks divide a file by record numbers, each can find its records without reading them all."""
-        return False
-
-
-class _FormatScan(TableScan):
+class FormatScan(TableScan):
     """The scan of a format that implements `table_schema` and `with_columns`. It ignores filters."""
 
-    def __init__(self, source: DataSource, urls: Sequence[str], schema: pa.Schema, context: ReadContext) -> None:
+    def __init__(self, format: InputFormat, urls: Sequence[str], schema: pa.Schema) -> None:
         self.schema = schema
-        self._source = source
+        self._format = format
         self._urls = tuple(urls)
-        self._context = context
 
     def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
         schema = pa.schema(map(arrow_types.plain_schema(self.schema).field, columns))
-        narrowed = self._source.format.with_columns(schema)
-        measure = partial(self._source.table_size, (), schema, self._context)
-        return ScanSelection(splits=partial(narrowed.splits, self._urls), measure=measure, format=narrowed)
+        narrowed = self._format.with_columns(schema)
+        return ScanSelection(splits=partial(narrowed.splits, self._urls), format=narrowed)
+
+
+def overrides(format: object, *methods: str) -> bool:
+    """Return whether a class of the user's defines one of these methods of a format."""
+    users_classes = (cls for cls in type(format).__mro__ if not cls.__module__.startswith("jobrunner."))
+    return any(method in vars(cls) for cls in users_classes for method in methods)
+
+
+def has_own_schema(format: InputFormat) -> bool:
+    """Return whether `table_schema` describes a format's records. The user's reader may change those of a built-in."""
+    if overrides(format, "read", "read_split"):
+        return overrides(format, "table_schema")
+    return type(format).table_schema is not InputFormat.table_schema
 
 
 class FormatWrapper:
@@ -538,6 +455,10 @@ class FormatWrapper:
     format: InputFormat
 
 
+@overload
+def unwrapped(format: FileInputFormat) -> FileInputFormat: ...
+@overload
+def unwrapped(format: InputFormat) -> InputFormat: ...
 def unwrapped(format: InputFormat) -> InputFormat:
     """Return the user's format, without a dataset's wrappers."""
     return unwrapped(format.format) if isinstance(format, FormatWrapper) else format
@@ -620,14 +541,45 @@ class FileInputFormat(InputFormat):
 
 
 class FileSource(DataSource):
-    """The source of a file format. jobrunner scans the files itself, and skips the directories that filters rule out.
+    """The source of a file format. It is internal, because jobrunner lists, splits and prunes the files itself.
 
     Attributes:
         is_cheap_to_repeat: True if reading the files again costs less than storing their rows.
     """
 
     format: FileInputFormat
+    pins_versions = True
     is_cheap_to_repeat = False
+
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        return Provenance(identity=tuple(urls), files=tuple(urls))
+
+    @property
+    def may_know_columns(self) -> bool:
+        return has_own_schema(self.format)
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Return upper bounds for some columns of the format's `table_schema`, or None if that would be slow."""
+        return None
+
+    def declared_types(self) -> dict[str, pa.DataType]:
+        """Return the column types that the options state."""
+        return {}
+
+    @property
+    def infers_types(self) -> bool:
+        """False if text, such as the names of directories, stays text unless its type is declared."""
+        return self.may_know_columns
+
+    @property
+    def chooses_splits(self) -> bool:
+        """True if `split_starts`, not the planner, chooses where files are split."""
+        return False
+
+    @property
+    def can_seek_to_row(self) -> bool:
+        """True if, when tasks divide a file by record numbers, each can find its records without reading them all."""
+        return False
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         """Return a range's reader. Formats that open files themselves override it."""
@@ -658,10 +610,6 @@ class FileSource(DataSource):
     def directory_columns(self, file: InputFile) -> Iterable[str]:
         """Return the columns that a file's rows get from its directories."""
         return self.format.partition_columns(file)
-
-    def with_settled_types(self, types: Mapping[str, pa.DataType]) -> FileInputFormat:
-        """Return a format that parses text as if these types, which it has inferred, were declared."""
-        return self.format
 
     def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
         """Return a format that reads at least these columns as a file stores them, or None if it has none of them."""

@@ -2,9 +2,9 @@
 
 pairs ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
 rows ──► RowBuffer ──► PartWriter ──► RowWriter ──► stream ──► ...
-open_output ──► DataSink.read_back or read_rows ──► records
+open_output ──► PartSink.read_back or read_rows ──► records
 
-The planner learns everything else from a format's `DataSink`.
+A table also has a `TableSink`, with which it is committed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast, get_args
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 
 import msgspec
 
@@ -32,20 +32,18 @@ from jobrunner.data.formats.lazy_imports import (
     row_values,
     value_types,
 )
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import PlannerHints, PublicStructMeta
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.error_text import DURATION_FIX
 from jobrunner.support.errors import SpecError, TaskError
-from jobrunner.support.extras import Extra
 from jobrunner.support.spec.column_types import ColumnType, encode_schema, merge_text_types
-from jobrunner.support.spec.plan_values import FileMode, InputFile, OutputPlan
+from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.merge_rule import MergeRule
     from jobrunner.data.formats.values.known_columns import KnownColumns
-    from jobrunner.support.spec.error_policy import ErrorPolicy
 
 CHUNK_PAIRS = 4_096
 
@@ -253,44 +251,13 @@ class OutputFormat:
 
 
 class DataSink:
-    """How a format is written, and what the planner may expect of it. The default writes a directory of part files.
+    """How a format is written. The default writes a directory of part files; see `TableSink` for tables.
 
-    A sink is opened whenever it is needed, in any process, so it holds nothing but its format. See also `TableSink`.
+    A sink is opened whenever it is needed, in any process, so it holds nothing but its format.
 
     Attributes:
         format: The format, which holds the options and opens the writers.
-        required_extra: The extra of jobrunner that must be installed, if any.
-        modes: The supported values of the option `mode`.
-        committer: The name of the protocol that commits to a table, or "" if the output's URL chooses one for files.
-        description: What the output is, for error messages.
-        has_own_url: True if the options say where the rows go, so that they cannot be printed instead.
-        has_history: True if a commit can record what an incremental job has loaded.
-        merges_itself: True if the destination merges rows. Otherwise a merge adds stages to the job.
-        parses_text: True if the destination's types count as declared for CSV input, so that "007" is an integer.
-        keeps_bad_records: False if there is no place for the records that `on_error="keep"` keeps.
-        allows_hadoop_codecs: True if the readers of this text understand the framing of Hadoop's codecs.
-        has_line_per_record: True if `jobrunner verify` can count lines.
-        takes_lines: True if a dataset's records are written as lines of text instead of rows.
-        shares_schema: False if an empty part need not be rewritten once the rows' schema is known.
-        keeps_partition_columns: True if partition columns are also written to the files.
-        derives_partitions: True if partition values are computed from fields, as by day(time).
     """
-
-    required_extra: Extra | None = None
-    modes: Sequence[str] = get_args(FileMode)
-    committer = ""
-    description = "files"
-    has_own_url = False
-    has_history = False
-    merges_itself = False
-    parses_text = False
-    keeps_bad_records = True
-    allows_hadoop_codecs = False
-    has_line_per_record = False
-    takes_lines = False
-    shares_schema = True
-    keeps_partition_columns = False
-    derives_partitions = False
 
     def __init__(self, format: OutputFormat) -> None:
         self.format = format
@@ -300,19 +267,17 @@ class DataSink:
         """The format's name in messages."""
         return type(self.format).__name__
 
-    @property
-    def is_transactional(self) -> bool:
-        """True for a table. It has its own schema, and its format is a msgspec Struct with the field `mode`."""
-        return bool(self.committer)
 
-    def with_mode(self, mode: str) -> OutputFormat:
-        """Return the format of a table with another mode. Raises SpecError."""
-        assert isinstance(self.format, msgspec.Struct)
-        return type(self.format)(**msgspec.structs.asdict(self.format) | {"mode": mode})
+class PartSink(DataSink):
+    """How tasks write the parts of an output, and how those are read back. Only built-in formats subclass it.
 
-    def with_checked_columns(self, columns: tuple[str, ...] | None) -> OutputFormat:
-        """Return the format for a dataset whose `checks=` read these columns, or all columns if None."""
-        return self.format
+    Attributes:
+        has_line_per_record: True if `jobrunner verify` can count lines.
+        shares_schema: False if an empty part need not be rewritten once the rows' schema is known.
+    """
+
+    has_line_per_record = False
+    shares_schema = True
 
     def known_columns(self) -> KnownColumns | None:
         """Return an object that converts rows to the column types of the output table, or None."""
@@ -321,21 +286,9 @@ class DataSink:
     def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
         """Modify rows in place before their types are inferred. The rows are copies of the user's objects."""
 
-    def row_policy(self) -> ErrorPolicy | None:
-        """Return the policy for a dataset's rows that do not fit the table, or None if they fail the job."""
-        return None
-
-    def merge_rule(self) -> MergeRule | None:
-        """Return the merge options, or None unless the rows are merged into a table."""
-        return None
-
     def file_bytes_max(self) -> int | None:
         """Return the size at which a task starts another part of rows, or None."""
         return None
-
-    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
-        raise NotImplementedError
 
     def writes_rows(self) -> bool:
         """Return whether the format can write rows."""
@@ -366,7 +319,7 @@ class DataSink:
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         """Like `read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
-        return DataSink.read_back(self, part)
+        return PartSink.read_back(self, part)
 
     def batch_reader(self) -> ReadBatches | None:
         """Return a function that reads a part of rows without converting them to Python, or None."""
@@ -379,6 +332,54 @@ class DataSink:
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         """Return example code that reads the glob `parts`, for `jobrunner run` to print, or "" for no hint."""
         return ""
+
+
+class DerivedPartitionSink(PartSink):
+    """A sink that computes partition values from fields, as by day(time). Those fields are written to the parts too."""
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
+        raise NotImplementedError
+
+
+class TransactionalFormat(OutputFormat):
+    """Base class of tables and databases, which have their own schema. A subclass is a Struct with these fields."""
+
+    __slots__ = ()
+    mode: str
+    on: Sequence[str]
+    sequence_by: str | None
+    delete_if: str | None
+
+    def _new_table_output(self) -> OutputFormat:
+        """Return the format of the parts of a new table, for runs that never open one, such as `run_inline`."""
+        raise NotImplementedError
+
+
+class DatabaseFormat(TransactionalFormat):
+    """Base class of databases. They merge rows and parse text themselves, and have no place for kept records."""
+
+    __slots__ = ()
+
+
+def part_sink(format: OutputFormat) -> PartSink:
+    if isinstance(format, TransactionalFormat):
+        format = format._new_table_output()
+    sink = format.open_sink()
+    return sink if isinstance(sink, PartSink) else PartSink(format)
+
+
+def with_mode(format: TransactionalFormat, mode: str) -> TransactionalFormat:
+    """Return the format of a table with another mode. Raises SpecError."""
+    assert isinstance(format, msgspec.Struct)
+    return type(format)(**msgspec.structs.asdict(format) | {"mode": mode})
+
+
+def merge_rule_of(format: OutputFormat) -> MergeRule | None:
+    """Return the merge options, or None unless the rows are merged into a table."""
+    if isinstance(format, TransactionalFormat) and format.on:
+        return MergeRule(tuple(format.on), format.sequence_by, format.delete_if)
+    return None
 
 
 class PartitionedFormat(

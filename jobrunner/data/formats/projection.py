@@ -26,18 +26,20 @@ from jobrunner.data.formats.inputs import (
     ScanWork,
     open_range,
     open_split,
+    overrides,
     path_value,
     planning_of,
     unwrapped,
 )
 from jobrunner.data.formats.provenance import Provenance, TableVersion
+from jobrunner.data.formats.registry import is_built_in
+from jobrunner.data.formats.source_kinds import ListedFileSource
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
-from jobrunner.support.spec.scan_hints import ScanHints
 
 
 class NarrowedFiles(FormatWrapper, FileInputFormat):
@@ -83,13 +85,13 @@ class NarrowedFiles(FormatWrapper, FileInputFormat):
         return _NarrowedFileSource(self)
 
 
-class _NarrowedFileSource(FileSource):
+class _NarrowedFileSource(ListedFileSource):
     format: NarrowedFiles
 
     def __init__(self, format: NarrowedFiles) -> None:
         super().__init__(format)
-        self.scan_work = format.work
-        self.scan_listing = format.listing
+        self.work = format.work
+        self.listing = format.listing
 
     def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         if not self._is_excluded(byte_range):
@@ -98,7 +100,6 @@ class _NarrowedFileSource(FileSource):
     def _is_excluded(self, byte_range: ByteRange) -> bool:
         """Return True if the file can be skipped, because a join has no match for a partition value in its path."""
         format = unwrapped(self.format)
-        assert isinstance(format, FileInputFormat)
         for key_range in planning_of(byte_range.context).hints.key_ranges:
             if key_range.column in self.format.path_columns and key_range.column in format.open_source().path_texts(
                 byte_range.file
@@ -116,9 +117,7 @@ class _NarrowedFileSource(FileSource):
 
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
         reader = open_range(self.format.format, msgspec.structs.replace(byte_range, context=context))
-        return _ConformingReader(
-            reader, self.format.encoded_schema, byte_range.file, unwrapped(self.format), planning_of(context).hints
-        )
+        return _ConformingReader(reader, self.format.encoded_schema, byte_range.file, unwrapped(self.format), context)
 
 
 class NarrowedSplits(FormatWrapper, InputFormat):
@@ -148,9 +147,7 @@ class NarrowedSplits(FormatWrapper, InputFormat):
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self.format, split, msgspec.structs.replace(context, batches=True))
-        return _ConformingReader(
-            reader, self.encoded_schema, InputFile(split.name, UNSIZED, -1), self, planning_of(context).hints
-        )
+        return _ConformingReader(reader, self.encoded_schema, InputFile(split.name, UNSIZED, -1), self.format, context)
 
     def open_source(self) -> DataSource:
         return _NarrowedSplitSource(self)
@@ -171,26 +168,50 @@ class _NoRecords(RecordReader):
 
 class _ConformingReader(RecordReader):
     def __init__(
-        self, reader: RecordReader, encoded_schema: bytes, file: InputFile, format: InputFormat, hints: ScanHints
+        self, reader: RecordReader, encoded_schema: bytes, file: InputFile, format: InputFormat, context: ReadContext
     ) -> None:
         self._reader = reader
-        self._hints = hints
+        self._context = context
+        self._hints = planning_of(context).hints
         self._schema = pa.ipc.read_schema(pa.py_buffer(encoded_schema))
         self._file = file
         self._format = format
         self._constants: dict[str, pa.Scalar] = {}  # The values of the columns that come from the file's path.
+        self._absent = set[str]()  # The columns that are known to be None.
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._reader.batches():
-            if isinstance(self._format, FileInputFormat):
-                missing = set(self._schema.names).difference(batch.schema.names, self._constants)
-                for name in missing.intersection(self._format.open_source().path_texts(self._file)):
-                    self._constants[name] = path_value(self._format, self._file, name, self._schema.field(name).type)[0]
+            if missing := set(self._schema.names).difference(batch.schema.names, self._constants, self._absent):
+                self._find_values(missing, batch)
             try:
                 conformed = conform_batch(batch, self._schema_for(batch), self._constants)
             except ColumnTypeError as error:
                 raise BadInput(f"{shown_url(self._file.url)}: {error}", url=self._file.url, offset=0) from error
             yield conformed
+
+    def _find_values(self, missing: set[str], batch: pa.RecordBatch) -> None:
+        """Take the columns that a batch lacks from the file's path, or accept them as None. Raises BadInput."""
+        if isinstance(self._format, FileInputFormat):
+            for name in missing.intersection(self._format.open_source().path_texts(self._file)):
+                self._constants[name] = path_value(self._format, self._file, name, self._schema.field(name).type)[0]
+        self._absent |= missing.difference(self._constants)
+
+        if self._absent and (required := self._absent.intersection(self._required_columns())):
+            raise BadInput(
+                f"{shown_url(self._file.url)}: {type(self._format).__name__} gave a batch without the column "
+                f"{min(required)!r} of its schema; it has {batch.schema.names!r:.200}",
+                url=self._file.url,
+                offset=0,
+            )
+
+    def _required_columns(self) -> Sequence[str]:
+        # The built-in formats omit only what one of several files or tables lacks.
+        if not isinstance(self._format, FileInputFormat):
+            return () if is_built_in(self._format) else self._schema.names
+        if not overrides(self._format, "table_schema"):
+            return ()
+        of_file = self._format.table_schema([self._file], self._context)
+        return () if of_file is None else of_file.names
 
     def _schema_for(self, batch: pa.RecordBatch) -> pa.Schema:
         """Return the target schema, in which text stays dictionary-encoded if the scan allows that."""

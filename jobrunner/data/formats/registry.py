@@ -17,15 +17,16 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import msgspec
 
-from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper, InputFormat
+from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper, InputFormat, overrides
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.options import check_choice
-from jobrunner.data.formats.outputs import BadOutput, OutputFormat
+from jobrunner.data.formats.outputs import BadOutput, OutputFormat, part_sink
 from jobrunner.data.formats.schemas import serialize_schema
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.annotations import signature_of
 from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import Extra, NeedsExtra
 from jobrunner.support.spec.plan_values import FormatEntry, OutputPlan
 
 if TYPE_CHECKING:
@@ -77,13 +78,16 @@ def input_format(value: object) -> InputFormat:
             _require_overrides("input_format", format, InputFormat, "splits", "read_split")
     elif not isinstance(format, FormatWrapper):
         _require_overrides("input_format", format, FileInputFormat, "read")
+        if overrides(format, "open_source"):
+            name = type(format).__name__
+            raise SpecError(f"input_format: {name} reads files, so it cannot have its own source; subclass InputFormat")
     return format
 
 
 def output_format(value: object) -> OutputFormat:
     """Resolve a name or format object to an output format. Raises SpecError."""
     format: OutputFormat = resolve_format("output_format", value, OutputFormat)
-    if not format.open_sink().writes_rows():
+    if not part_sink(format).writes_rows():
         _require_overrides("output_format", format, OutputFormat, "open")
     check_partition_names(format.partitioning())
     extension = getattr(format, "extension", None)
@@ -94,20 +98,22 @@ def output_format(value: object) -> OutputFormat:
     return format
 
 
+def required_extra(format: InputFormat | OutputFormat) -> Extra | None:
+    opened = format.open_sink() if isinstance(format, OutputFormat) else format.open_source()
+    return opened.required_extra if isinstance(opened, NeedsExtra) else None
+
+
 def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
     """Raise SpecError if a format needs a pip extra that is missing. `where` is, for example, "on this worker"."""
     for format in formats:
-        if isinstance(format, OutputFormat):
-            extra, name = format.open_sink().required_extra, format.open_sink().name
-        else:
-            extra, name = format.open_source().required_extra, type(format).__name__
-        if extra:
+        if extra := required_extra(format):
+            name = format.open_sink().name if isinstance(format, OutputFormat) else type(format).__name__
             extra.require(f"the format {name}", where=where)
 
 
 def row_output(plan: OutputPlan) -> OutputPlan:
     """Return the plan with which an output's rows are written. Raises BadOutput if its format writes only pairs."""
-    if plan.format.open_sink().writes_rows():
+    if part_sink(plan.format).writes_rows():
         return plan
 
     # An output that is only printed can fall back to JSON Lines.
@@ -125,7 +131,7 @@ def with_schema(plan: OutputPlan, encoded_schema: str) -> OutputPlan:
     """Return the plan of an output that receives batches of a serialized schema. Raises SpecError."""
     from jobrunner.data.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
 
-    if not (plan.format.open_sink().writes_rows() or plan.is_printed):
+    if not (part_sink(plan.format).writes_rows() or plan.is_printed):
         name = type(plan.format).__name__
         raise SpecError(f"the output format {name} writes only (key, value) pairs; for rows, use {ROW_FORMATS}")
     try:

@@ -12,7 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.nodes import ReadNode
@@ -160,7 +162,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         if self.operators:
             return self.operators[-1].gives == "records"
         return self.scan is None and not (
-            self.source and input_format(self.source.format).open_source().with_long_lists()
+            self.source and isinstance(input_format(self.source.format).open_source(), BuiltInJsonSource)
         )
 
 
@@ -259,8 +261,9 @@ class Stages:
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
-            if function.takes == "lists":
-                format = format.open_source().with_long_lists() or format
+            source = format.open_source()
+            if function.takes == "lists" and isinstance(source, BuiltInJsonSource):
+                format = source.with_long_lists()
             return self.builder.read(
                 name,
                 branch.source.urls,
@@ -424,13 +427,13 @@ def _input_form(branch: Branch) -> Takes:
     if branch.scan is not None:
         return "batches"
     format = input_format(branch.source.format)
-    if isinstance(format, Items) or format.open_source().one_record_per_file:
+    if isinstance(format, Items | Files):
         return "records"
     if takes != "chunks":
         return takes
     # `jr.apply` needs small chunks, as a limit may follow.
     has_apply = any(operator.functions for operator in branch.operators if operator.takes == "chunks")
-    if format.open_source().with_long_lists() and not has_apply:
+    if isinstance(format.open_source(), BuiltInJsonSource) and not has_apply:
         return "lists"
     return "records"
 

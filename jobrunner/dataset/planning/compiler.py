@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.lazy_imports import pa, row_values
-from jobrunner.data.formats.outputs import DataSink, OutputFormat
+from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat, merge_rule_of
 from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import nodes
@@ -94,25 +95,24 @@ def compile_plan(
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
 
     format = output_format(format)
-    destination = format.open_sink()
-    is_table = destination.is_transactional
+    is_table = isinstance(format, TransactionalFormat)
     # Tables store their own schema metadata.
     if schema is not None and is_table:
         schema = row_values.without_metadata(schema)
 
-    rule = destination.merge_rule()
+    rule = merge_rule_of(format)
     if rule is not None:
         from jobrunner.dataset.planning.merging import add_merge_stages, check_new_columns  # Lazy: it imports pyarrow.
 
-        check_new_columns(plan, rule, needs_column_names=destination.merges_itself)
-    if destination.merges_itself:
+        check_new_columns(plan, rule, needs_column_names=isinstance(format, DatabaseFormat))
+    if isinstance(format, DatabaseFormat):
         rule = None
 
     if rule is None:
         branches = _output_branches(compiler, parts, is_collected=is_collected)
     else:
         branches = compiler.final_branches(needs_order=False)
-    branches = _with_row_policy(compiler.after_checks(branches), plan, destination)
+    branches = _with_row_policy(compiler.after_checks(branches), plan, format)
     if table_columns is not None:
         branches = with_known_types(branches, plan, existing=table_columns)
     if counts_rows:
@@ -148,16 +148,16 @@ def compile_plan(
     return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches, mark_depth)
 
 
-def _with_row_policy(branches: Branches, plan: ResolvedPlan, destination: DataSink) -> Branches:
+def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
     """Append operators that apply the output table's `on_error` policy to rows that do not fit it."""
-    policy = destination.row_policy() or ErrorPolicy(name="write")
+    policy = row_policy_of(format) or ErrorPolicy(name="write")
     if policy.on_error == "fail" and not plan.unparsed:
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 
     fixed_names = non_inferred_columns(plan)
-    on_records = RecordScreen(policy, destination.merge_rule(), fixed_names)
-    on_batches = BatchScreen(policy, destination.merge_rule(), fixed_names, tuple(plan.unparsed))
+    on_records = RecordScreen(policy, merge_rule_of(format), fixed_names)
+    on_batches = BatchScreen(policy, merge_rule_of(format), fixed_names, tuple(plan.unparsed))
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 

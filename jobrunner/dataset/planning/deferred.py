@@ -14,12 +14,16 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
-from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
+from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, overrides, with_planning
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lazy_imports import value_texts
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.options import with_hints
+from jobrunner.data.formats.outputs import OutputFormat, merge_rule_of
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.scans import UnreadableSourceError
+from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
+from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
@@ -97,8 +101,8 @@ class DeferredPlan:
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
 
         format = output_format(format)
-        if self._root is not output_of(self._root):
-            format = format.open_sink().with_checked_columns(checked_columns(self._root))
+        if self._root is not output_of(self._root) and isinstance(format, LakehouseFormat):
+            format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(whole), logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
@@ -127,14 +131,13 @@ class DeferredPlan:
         if not skips and not graph.is_incremental:
             return graph
 
-        sink = graph.output_format.open_sink()
         refuse_limits(output)
         refuse_joins(root)
         for skip in skips:
-            refuse_lost_rows(output, skip, sink, mode)
+            refuse_lost_rows(output, skip, graph.output_format, mode)
         # An overwrite reads all files.
         if not per_run and mode != "overwrite":
-            refuse_dependence_on_runs(output, sink.merge_rule(), skips)
+            refuse_dependence_on_runs(output, merge_rule_of(graph.output_format), skips)
         return replace(graph, skips_own_rows=bool(skips), failed_rows_return=failed_rows_return(root, skips))
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
@@ -174,7 +177,7 @@ class DeferredPlan:
             plan = resolve_for_destination(root, output, format, settings)
 
         sink: Sink = "rows"
-        if format.open_sink().takes_lines:
+        if isinstance(format, Text | Lines) and not overrides(format, "open", "open_rows"):
             sink = "lines"
         self.compiled = compile_plan(
             replace(plan, keeps_sources=keeps_sources),
@@ -322,6 +325,8 @@ def _without_header_only_files(node: nodes.ReadNode, settings: Settings) -> node
         return node
 
     source = input_format(node.source.format).open_source()
-    if source.has_rows(node.incremental.files, local_context(settings.input)):
+    if not isinstance(source, BuiltInCsvSource) or source.has_rows(
+        node.incremental.files, local_context(settings.input)
+    ):
         return node
     return replace(node, incremental=replace(node.incremental, files=()))

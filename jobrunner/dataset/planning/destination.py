@@ -21,20 +21,24 @@ from itertools import chain
 from msgspec.structs import replace
 
 from jobrunner.commit.committer import ExistingColumns, OutputRequest
-from jobrunner.commit.registry import committer_named
+from jobrunner.commit.registry import table_committer
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
     DataSource,
     ExpectedColumns,
     FileInputFormat,
+    FileSource,
     InputFormat,
     ignore_record,
     sample_of,
 )
+from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.options import with_hints
-from jobrunner.data.formats.outputs import DataSink, OutputFormat
+from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat, merge_rule_of
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
+from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes
@@ -63,12 +67,11 @@ _SEARCHED_BLOCKS_MAX = 32
 def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> ResolvedPlan:
     """Return a plan whose sources know the columns of the table that it is written to. Raises SpecError."""
     has_files = any(isinstance(node.source.format, FileInputFormat) for node in reads_of(root))
-    sink = table.open_sink()
-    if not has_files or not sink.is_transactional:
+    if not has_files or not isinstance(table, TransactionalFormat):
         return resolve(root, settings)
 
-    types = _existing_columns(url, sink).types
-    rule = sink.merge_rule()
+    types = _existing_columns(url, table).types
+    rule = merge_rule_of(table)
     delete_if = rule.delete_if if rule else None
     types_to_parse = {
         name: data_type for name, data_type in types.items() if data_type != pa.string() and name != delete_if
@@ -76,12 +79,12 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     # A merge's deletion flag has no inferred type if a load deletes nothing.
     if delete_if is not None:
         types[delete_if] = pa.bool_()
-    root = _with_expected_columns(root, sink, types, settings)
+    root = _with_expected_columns(root, table, types, settings)
     # The table's `on_error` applies only to values that the writer parses.
-    if sink.row_policy():
+    if row_policy_of(table):
         return _plan_parsing_in_writer(root, types_to_parse, types, settings) or resolve(root, settings)
     plan = resolve(root, settings)
-    if sink.parses_text or not any(map(_infers_from_text, reads_of(output_of(root)))):
+    if isinstance(table, DatabaseFormat) or not any(map(_infers_from_text, reads_of(output_of(root)))):
         return plan
     # Parsing in the writer can report the offending row, but is slower. Use it only if an inferred type does not fit.
     incompatible = _incompatible_columns(plan, types_to_parse)
@@ -93,18 +96,17 @@ def extended_columns(plan: ResolvedPlan, url: str, table: OutputFormat) -> Types
     schema = plan.row_schemas[plan.root]
     if not schema.is_open or not (schema.types or mixed_in_columns(plan)):
         return None
-    sink = table.open_sink()
-    existing = _existing_columns(url, sink) if sink.is_transactional else ExistingColumns()
+    existing = _existing_columns(url, table) if isinstance(table, TransactionalFormat) else ExistingColumns()
     return existing.types if existing.can_grow else None
 
 
 def _with_expected_columns(
-    root: Node, sink: DataSink, types: dict[str, pa.DataType], settings: Settings | None
+    root: Node, table: TransactionalFormat, types: dict[str, pa.DataType], settings: Settings | None
 ) -> Node:
     """Return a copy of a plan in which each source knows its columns' types in the table, and which may be absent."""
     # The plan without its `checks=`, which must not change the types that are written.
     output = output_of(root)
-    rule = sink.merge_rule()
+    rule = merge_rule_of(table)
     sequence_by = (rule.sequence_by if rule else None) or ""
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
@@ -127,27 +129,27 @@ def _with_expected_columns(
             node.expected or ExpectedColumns(),
             types=targets[node],
             # Accept text such as "007" as a number.
-            is_lenient=sink.parses_text,
+            is_lenient=isinstance(table, DatabaseFormat),
             sequences=frozenset(sequence_names.get(node, ())),
         )
         if node.incremental:
             referenced = referenced_names[node].union(format.columns if isinstance(format, ColumnOptions) else ())
             known = table_names | selecting_names[node].intersection(expected.recorded)
-            own = referenced.union(source.declared_types())
+            own = referenced.union(_declared_columns(node))
             expected = replace(
                 expected,
                 optional=frozenset(known & referenced),
-                deciding=frozenset(deciding(omits_nulls=source.omits_nulls)[node] & own),
+                deciding=frozenset(deciding(omits_nulls=isinstance(source, BuiltInJsonSource))[node] & own),
             )
 
-        if source.omits_nulls:
+        if isinstance(source, BuiltInJsonSource):
             _check_absent_fields(node, source, expected, checked_settings(settings))
             format = _with_path_types(node, source, expected)
-        elif source.parses_text and not sink.parses_text:
+        elif isinstance(source, BuiltInCsvSource) and not isinstance(table, DatabaseFormat):
             format = with_hints(
                 format, recorded_columns=tuple(sorted(expected.recorded.keys() - expected.types.keys()))
             )
-            if not sink.row_policy():
+            if not row_policy_of(table):
                 # Type errors then suggest on_error.
                 format = with_hints(format, table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
@@ -177,14 +179,19 @@ def non_inferred_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     has_inferred_type = False
     for node in reads_of(output_of(plan.root)):
         if _infers_from_text(node) and plan.is_typed(node):
-            fixed_names.update(_source_of(node).declared_types())
+            fixed_names.update(_declared_columns(node))
             has_inferred_type |= not fixed_names.issuperset(plan.row_schemas[node].types)
     return tuple(sorted(fixed_names)) if has_inferred_type else None
 
 
 def _infers_from_text(node: nodes.ReadNode) -> bool:
     source = _source_of(node)
-    return source.parses_text and source.infers_types
+    return isinstance(source, BuiltInCsvSource) and source.infers_types
+
+
+def _declared_columns(node: nodes.ReadNode) -> Iterable[str]:
+    source = _source_of(node)
+    return source.declared_types() if isinstance(source, FileSource) else ()
 
 
 def _source_of(node: nodes.ReadNode) -> DataSource:
@@ -228,7 +235,7 @@ def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Types, setti
 
 def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) -> ResolvedPlan | None:
     """Resolve a plan whose CSV sources leave these columns as text. Return None if its result has no schema."""
-    unparsed_by_source = {node: set[str]() for node in reads_of(root) if _source_of(node).parses_text}
+    unparsed_by_source = {node: set[str]() for node in reads_of(root) if isinstance(_source_of(node), BuiltInCsvSource)}
     carried = _carried_types(root, types)
     distincts = [node for node in topological(root) if any(use.role is InputRole.DEDUPLICATED for use in node.uses)]
     unparsed = {}
@@ -242,7 +249,7 @@ def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) 
             continue
 
         for node, text_columns in unparsed_by_source.items():
-            if undeclared := aliases[node].difference(_source_of(node).declared_types()):
+            if undeclared := aliases[node].difference(_declared_columns(node)):
                 text_columns.update(undeclared)
                 unparsed[name] = data_type
 
@@ -258,11 +265,11 @@ def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) 
     return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in text_names})
 
 
-def _existing_columns(url: str, sink: DataSink) -> ExistingColumns:
-    return committer_named(sink.committer).existing_columns(OutputRequest(url, "error", format=sink.format))
+def _existing_columns(url: str, table: TransactionalFormat) -> ExistingColumns:
+    return table_committer(table).existing_columns(OutputRequest(url, "error", format=table))
 
 
-def _with_path_types(node: nodes.ReadNode, source: DataSource, expected: ExpectedColumns) -> InputFormat:
+def _with_path_types(node: nodes.ReadNode, source: BuiltInJsonSource, expected: ExpectedColumns) -> InputFormat:
     """Return a format that applies `expected` itself, if it has no schema and so no `Scan`. Raises SpecError."""
     if source.may_know_columns:
         return source.format
@@ -278,7 +285,7 @@ def _with_path_types(node: nodes.ReadNode, source: DataSource, expected: Expecte
 
 
 def _check_absent_fields(
-    node: nodes.ReadNode, source: DataSource, expected: ExpectedColumns, settings: Settings
+    node: nodes.ReadNode, source: BuiltInJsonSource, expected: ExpectedColumns, settings: Settings
 ) -> None:
     """Raise SpecError if no new record has a deciding field, and warn of other fields that the first ones lack."""
     if not node.incremental or not (files := node.incremental.files):
@@ -289,7 +296,7 @@ def _check_absent_fields(
     for name in source.absent_fields(files, expected.deciding, context, blocks_per_file=None):
         raise absent_column_error(url, name)
 
-    names = set() if source.declares_schema else {*expected.optional, *source.declared_types()}
+    names = set() if source.format.schema is not None else {*expected.optional, *source.declared_types()}
     blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
     for name in source.absent_fields(
         sample_of(files), names - expected.deciding, context, blocks_per_file=blocks_per_file

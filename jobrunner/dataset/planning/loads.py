@@ -12,9 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions
+from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import hints_of
-from jobrunner.data.formats.outputs import DataSink
+from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Derivation
@@ -171,7 +172,7 @@ def skips_of_output(output: Node, is_output: Callable[[Provenance], bool]) -> li
     return [skip for skip in skips if is_output(provenance_of(skip.inputs[1]))]
 
 
-def refuse_lost_rows(output: Node, skip: Node, sink: DataSink, mode: str) -> None:
+def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) -> None:
     """Raise SpecError if the write would delete the skipped rows, or hide failed ones from all later runs."""
     if mode not in ("append", "merge"):
         raise SpecError(
@@ -186,7 +187,7 @@ def refuse_lost_rows(output: Node, skip: Node, sink: DataSink, mode: str) -> Non
         for node in topological(output)
         if node.drops_failed_records and after_split.intersection(node.inputs)
     ]
-    if after_split and sink.row_policy():
+    if after_split and row_policy_of(format):
         steps.append("the write")
     if steps:
         split = next(node for node in topological(output) if node in after_split)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import FileInputFormat, ReadContext, unwrapped
 from jobrunner.data.formats.registry import input_format, is_built_in
+from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.dataset.operators import ChunksByFile, OperatorsByFile
@@ -82,7 +83,7 @@ def _as_file_branch(branch: Branch) -> _FileBranch | None:
     # The submission reports a source that cannot be listed.
     urls = parse_urls("input", branch.source.urls)
     with suppress(SpecError):
-        listing = format.open_source().scan_listing or list_inputs(urls)
+        listing = scan_listing_of(format) or list_inputs(urls)
         paths = [local_path(file.url) if is_local(file.url) else file.url for file in listing.files]
         options = (format, branch.read.source.on_error, branch.read.is_for_checks, branch.steps, branch.tracks_fields)
         return _FileBranch(branch, urls, format, paths, reader=_encoded(options))

@@ -5,8 +5,10 @@ from itertools import islice
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, unwrapped
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.source_kinds import MemorySource, scan_listing_of, scan_work_of, urls_or_default
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.dataset import nodes
 from jobrunner.dataset.plan import Node, is_limit, topological
@@ -81,15 +83,14 @@ def _has_few_tasks(plan: ResolvedPlan, node: Node) -> bool:
 
 def _is_unsplittable(node: nodes.ReadNode, input: Input) -> bool:
     format = input_format(input.format)
-    source = format.open_source()
-    urls = parse_urls("input", input.urls) or source.default_urls
-    if source.one_record_per_file or unwrapped(format).open_source().splits_evenly:
+    urls = urls_or_default(format, parse_urls("input", input.urls))
+    if isinstance(format, Files) or isinstance(unwrapped(format).open_source(), MemorySource):
         return False
     if not isinstance(format, FileInputFormat):
         splits = format.splits(urls, read_context(InputSection(), _REQUESTED_SPLITS))
         return 0 < len(list(islice(splits, _SPLITS_MIN))) < _SPLITS_MIN
 
-    listing = source.scan_listing or node.incremental or list_inputs([url for url in urls if not pipe_name(url)])
+    listing = scan_listing_of(format) or node.incremental or list_inputs([url for url in urls if not pipe_name(url)])
     return _has_whole_file(listing.files, format)
 
 
@@ -103,7 +104,7 @@ def _has_whole_file(files: Sequence[InputFile], format: FileInputFormat) -> bool
     if not 0 < len(large) < _SPLITS_MIN:
         return False
 
-    workload = Workload(format=unwrapped(format), calls_python=True, scan=format.open_source().scan_work)
+    workload = Workload(format=unwrapped(format), calls_python=True, scan=scan_work_of(format))
     request = SplitRequest(workloads=[workload], section=InputSection(), slots=lambda: 1, mappers=_REQUESTED_SPLITS)
     (splits,) = plan_splits(large, request, StoredFiles()).splits
     return len(splits) < _SPLITS_MIN

@@ -17,6 +17,7 @@ from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.scans import UnreadableSourceError
+from jobrunner.data.formats.source_kinds import may_know_columns, urls_or_default
 from jobrunner.data.storage.filesystem import is_file_server, preload
 from jobrunner.data.storage.listing import Listing, list_sources
 from jobrunner.data.storage.traffic import BackgroundCall
@@ -47,7 +48,7 @@ def open_scan(
     Raises UnreadableSourceError, and SpecError if the files of the source disagree about the type of a column.
     """
     format = input_format(source.format)
-    if not format.open_source().may_know_columns:
+    if not may_know_columns(format):
         return None
     with fast_imports():
         from jobrunner.dataset.scans import files, splits  # Lazy, because they import pyarrow.
@@ -69,7 +70,7 @@ def open_scan(
         return files.open_files(urls, format, pending_listing.result(), context, hints)
     if incremental is not None:
         context = with_planning(context, table_scans=incremental.table_scans())
-    return splits.open_splits(urls or format.open_source().default_urls, format, context)
+    return splits.open_splits(urls_or_default(format, urls), format, context)
 
 
 def begin_listing(source: Input, settings: Settings | Mapping[str, object] | None) -> BackgroundCall[Listing]:
@@ -98,4 +99,4 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
 
 def is_file_scan(source: Input) -> bool:
     format = input_format(source.format)
-    return isinstance(format, FileInputFormat) and format.open_source().may_know_columns
+    return isinstance(format, FileInputFormat) and may_know_columns(format)

@@ -35,6 +35,7 @@ from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
 from jobrunner.data.formats.tabular.widening import unified_schema
+from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.listing import Listing
@@ -75,13 +76,14 @@ def open_files(
         return None
 
     # `expected` has the columns of the output table. A database table's types count as if the user had declared them.
-    if planning_of(context).expected.is_lenient:
+    source = format.open_source()
+    if planning_of(context).expected.is_lenient and isinstance(source, BuiltInCsvSource):
         pinned = {
             field.name: field.type
             for field in stored
             if field.type == planning_of(context).expected.types.get(field.name)
         }
-        format = format.open_source().with_settled_types(pinned)
+        format = source.with_settled_types(pinned)
     return _FileScan(urls, format, listing, context, stored)
 
 

@@ -21,6 +21,7 @@ from jobrunner.data.formats.inputs import (
 )
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.scans import TableSize, UnreadableSourceError
+from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import InputSection
@@ -64,7 +65,7 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     def read(self) -> Iterator[pa.RecordBatch]:
         """Yield the batches in this process, in order and lazily. Raises what a task would, such as BadInput."""
         format = input_format(self.input.format)
-        listing = format.open_source().scan_listing
+        listing = scan_listing_of(format)
         if isinstance(format, FileInputFormat) and listing:
             # An unknown size is -1.
             ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in listing.files]

@@ -46,6 +46,7 @@ from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, witho
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.data.formats.outputs import part_sink
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.storage.urls import shown_url
@@ -193,7 +194,7 @@ class NewBatches(NewRecords, frozen=True):
 
 def _known_columns() -> KnownColumns | None:
     """Return the table's columns, made nullable since deletions need no values. The writer checks for nulls later."""
-    table_columns = planned_output(task().plan.output).open_sink().known_columns()
+    table_columns = part_sink(planned_output(task().plan.output)).known_columns()
     if table_columns is None:
         return None
     return table_columns.all_optional()

@@ -18,6 +18,7 @@ from jobrunner.data.columns.object_reuse import copied_rows
 from jobrunner.data.columns.types import ColumnTypeError, field_error
 from jobrunner.data.formats.lakehouse.formats import planned_output
 from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.data.formats.outputs import part_sink
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.formats.values.text_types import TextParseError, infer_type, parse_texts
 from jobrunner.dataset.expressions.arrays import is_true
@@ -125,7 +126,7 @@ class _RowCheck:
     def __init__(self, rule: MergeRule | None, fixed_names: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
         format = planned_output(task().plan.output)
-        table_columns = format.open_sink().known_columns()
+        table_columns = part_sink(format).known_columns()
         fields = {field.name: field for field in (table_columns.type if table_columns else ())}
         fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
         self._required_names = [name for name, field in fields.items() if not field.nullable]

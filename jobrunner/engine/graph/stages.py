@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat
 from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.source_kinds import urls_or_default
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
@@ -63,13 +65,13 @@ class Source(msgspec.Struct, frozen=True):
     origin: Provenance | None = None  # For the files of a materialized dataset, the input of the job that wrote them.
 
     def __post_init__(self) -> None:
-        if is_batch(self.map) and self.format.open_source().one_record_per_file:
+        if is_batch(self.map) and isinstance(self.format, Files):
             raise SpecError("a @batch function cannot read Files(); use a function of one file, or @whole_split")
 
     def provenance(self) -> Provenance:
         """Return all that the guards of a write may know about this input. Raises SpecError."""
         source = self.format.open_source()
-        own = source.provenance(parse_urls("input", self.urls) or source.default_urls)
+        own = source.provenance(urls_or_default(source.format, parse_urls("input", self.urls)))
         return replace(self.origin or own, files=() if self.is_for_checks else own.files)
 
     def has_same_reader(self, other: "Source") -> bool:
@@ -322,7 +324,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     def may_fail_all_calls(self) -> bool:
         """True if the job succeeds even so. It only adds to a table, and the last rows to add may all be bad."""
         mode = getattr(self.output_format, "mode", "")
-        only_adds = self.output_format.open_sink().is_transactional and mode in ("append", "merge")
+        only_adds = isinstance(self.output_format, TransactionalFormat) and mode in ("append", "merge")
         return only_adds and self.max_error_rate == 1
 
     @property

@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import manifest_entry, with_schema
+from jobrunner.data.formats.textual.text import TextSink
 from jobrunner.data.storage.mounts import is_on_overlay
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.traits import user_functions
@@ -226,7 +227,7 @@ def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry
 
 
 def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
-    if format.is_text and compression in _HADOOP_CODECS and not format.open_sink().allows_hadoop_codecs:
+    if format.is_text and compression in _HADOOP_CODECS and not isinstance(format.open_sink(), TextSink):
         fix = "use gzip or zstd, which programs that read tables understand"
         raise SpecError(f"the compression {compression} does not work with {type(format).__name__}; {fix}")
 

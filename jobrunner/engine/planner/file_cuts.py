@@ -17,6 +17,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, ReadContext, with_planning
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.textual.lines import LineFormat
@@ -91,7 +92,7 @@ class CutChooser(msgspec.Struct, frozen=True):
 
         if self.format.open_source().chooses_splits:
             self._cut_at_format_offsets(goal, context)
-        elif isinstance(goal, RequiredTasks) and not self.format.open_source().one_record_per_file:
+        elif isinstance(goal, RequiredTasks) and not isinstance(self.format, Files):
             self._cut_for_required_tasks(goal.count, context)
         elif isinstance(goal, PreferredTasks) and not self.workload.scan:
             self._cut_for_preferred_tasks(goal.count, context)

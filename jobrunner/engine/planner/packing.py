@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import msgspec
 
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import FileInputFormat, opening_bytes
 from jobrunner.engine.planner.task_goals import PreferredTasks, RequiredTasks, SplitBySize, TaskGoal, bytes_to_split
 from jobrunner.support.encoding.integers import divide_up
@@ -61,7 +62,7 @@ def pack_splits(
     elif isinstance(goal, SplitBySize):
         splits = _splits_by_size(entries, section)
     else:
-        splits = _balanced_splits(entries, goal, section, is_file_a_record=format.open_source().one_record_per_file)
+        splits = _balanced_splits(entries, goal, section, is_file_a_record=isinstance(format, Files))
     files = {entry.index: entry.file for entry in entries}
     return [[_to_file_offsets(piece, files[piece.file]) for piece in split] for split in splits]
 

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.outputs import TransactionalFormat
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
@@ -48,12 +49,12 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     def mode(self) -> str:
         """The mode of the write, for a table or for files."""
         format = self.graph.output_format
-        return getattr(format, "mode", "error") if format.open_sink().is_transactional else self.file_mode
+        return format.mode if isinstance(format, TransactionalFormat) else self.file_mode
 
     @property
     def file_mode(self) -> FileMode:
         """The option `mode` for an output of files. For a table it is "error", because its format holds the mode."""
-        if self.graph.output_format.open_sink().is_transactional:
+        if isinstance(self.graph.output_format, TransactionalFormat):
             return "error"
         return cast(FileMode, self.options["mode"])
 

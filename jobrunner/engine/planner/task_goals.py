@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.data.formats.inputs import ScanWork, opening_bytes
+from jobrunner.data.formats.inputs import FileSource, ScanWork, opening_bytes
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.engine.planner.counts import SPLITS_PER_SLOT, TASKS_MAX_DIVISOR, small_split_bytes, split_bytes_for
 from jobrunner.engine.planner.workloads import Workload
@@ -153,7 +153,8 @@ class GoalChooser:
 
     def _choose_for_idle_slots(self, files: Sequence[InputFile], workload: Workload, input_bytes: int) -> TaskGoal:
         request = self._request
-        if request.has_custom_split_bytes or workload.format.open_source().chooses_splits:
+        source = workload.format.open_source()
+        if request.has_custom_split_bytes or not isinstance(source, FileSource) or source.chooses_splits:
             return SplitBySize()
         if workload.scan:  # A dataset's Parquet files.
             return PreferredTasks(request.scan_tasks(input_bytes, workload.scan, calls_python=workload.calls_python))
@@ -162,7 +163,7 @@ class GoalChooser:
         work_bytes = opening_bytes(file.url for file in files if file.bytes)
         work_bytes += sum(file.bytes * (_ASSUMED_RATIO if compression_of(file.url) else 1) for file in files)
         tasks = work_bytes // TASK_BYTES_MIN
-        if workload.calls_python and workload.format.open_source().can_seek_to_row:
+        if workload.calls_python and source.can_seek_to_row:
             tasks = max(tasks, input_bytes // (_ROW_BYTES * _PYTHON_ROWS_MIN))
         tasks = request.limit_to_slots(tasks)
         if tasks < 2 or tasks < divide_up(input_bytes, self._split_bytes):

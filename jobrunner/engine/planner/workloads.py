@@ -4,7 +4,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import InputFormat, ScanWork, unwrapped
+from jobrunner.data.formats.source_kinds import MemorySource, QuerySource, scan_work_of
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import (
     is_batch,
@@ -44,7 +46,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     for stage in graph.stages:
         for source in stage.sources:
             format = unwrapped(source.format)  # Without any wrapper that selects columns.
-            has_unsized_work = format.open_source().has_unsized_work or format.open_source().one_record_per_file
+            has_unsized_work = isinstance(format.open_source(), MemorySource | QuerySource) or isinstance(format, Files)
             # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
 
@@ -68,7 +70,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 needs_whole_files=needs_whole_files and not is_fused(source.map),
                 calls_python=stage.name in before_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
-                scan=source.format.open_source().scan_work,
+                scan=scan_work_of(source.format),
             )
             workloads.append(workload)
     return workloads

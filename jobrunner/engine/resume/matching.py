@@ -425,7 +425,7 @@ class _Matcher:
             return "their input changed"
         files = [self._run.inputs[piece.file] for piece in _split_of(self._run, stage, partition)]
         if any(isinstance(file, OpaqueSplit) and not file.is_pinned for file in files):
-            return "they read a database, which may have changed"
+            return "they read a database or another source without versions, which may have changed"
         if all(map(_has_version, files)):
             return "their input is new or changed"
         return "their input has neither a modification time nor an ETag"

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 import jobrunner
 from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
+from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.pickling import order_classes
 from jobrunner.engine.functions.random_numbers import used_generators
@@ -147,7 +148,7 @@ class _RecordedAttempt(OutputObserver):
                 return result
 
         named_files = {path for fingerprint in self._fingerprints for path in fingerprint.files}
-        opens_input = any(source.format.open_source().one_record_per_file for source in self._plan.sources)
+        opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with (
             opened_files.observer.observing(
                 self._run.directory, named=named_files, input=self._input_files, opens_input=opens_input

@@ -27,7 +27,7 @@ from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.rows import capture_row, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
-from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing, writing_rows
+from jobrunner.data.formats.outputs import BadOutput, PartWriter, part_sink, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import PartFileSplitter
 from jobrunner.data.formats.values.row_buffer import RowBuffer, SerializedRows, as_bad_output
@@ -296,7 +296,7 @@ class FinalOutputs:
     @contextmanager
     def _writing_pairs(self) -> Iterator[PartWriter]:
         """Open the part file for pairs. Raises BadOutput if the output needs rows."""
-        if reason := self._output.format.open_sink().rows_only_reason():
+        if reason := part_sink(self._output.format).rows_only_reason():
             raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
         if self._expects_rows:
             raise BadOutput(f"got (key, value) pairs, and another task got rows: {MIXED_RESULTS}")
@@ -306,7 +306,7 @@ class FinalOutputs:
     @property
     def _expects_rows(self) -> bool:
         return is_row_schema(self._start.schema) or bool(
-            self._output.schema or self._output.format.open_sink().rows_only_reason()
+            self._output.schema or part_sink(self._output.format).rows_only_reason()
         )
 
     @contextmanager
@@ -325,7 +325,7 @@ class FinalOutputs:
         with self._writing_part() as (file, _):
             pass
         format = self._output.format
-        if format.open_sink().writes_rows() and format.open_sink().shares_schema and not file.schema:
+        if part_sink(format).writes_rows() and part_sink(format).shares_schema and not file.schema:
             # If other tasks yield rows, this part is rewritten with their schema.
             file.schema = NO_PAIRS
         return 0
@@ -412,7 +412,7 @@ class FinalOutputs:
         output = self._row_output(name)
         schema = buffer.file_schema()
         with finishing_in_background() as finish:
-            files = _files_of(buffer, output.format.open_sink().file_bytes_max())
+            files = _files_of(buffer, part_sink(output.format).file_bytes_max())
             for number, (directory, suffix, splitter) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:

@@ -14,7 +14,7 @@ from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.commit.lakehouse.directory import STAGING
 from jobrunner.commit.lakehouse.maintenance import TableLocation
 from jobrunner.commit.lakehouse.protocol import COMMITS
-from jobrunner.data.formats.lakehouse.table import ADDRESS_FILE, TableAddress
+from jobrunner.data.formats.lakehouse.table import ADDRESS_FILE, TableAddress, recorded_address
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
@@ -26,7 +26,7 @@ MODULE = "harmless_mark"
 
 def trusted_address(address: TableAddress, record_url: str) -> TableAddress:
     directory, _, record = record_url.rpartition("/")
-    return address.sink.recorded_address(address, directory=directory, record=record)
+    return recorded_address(address, directory=directory, record=record)
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ import fsspec.config
 import pytest
 
 import jobrunner as jr
-from jobrunner.data.formats.outputs import DataSink, StoredPart
+from jobrunner.data.formats.outputs import DataSink, PartSink, StoredPart
 from jobrunner.data.storage.filesystem import open_filesystem, open_input
 from jobrunner.data.storage.options import StorageOptions
 from jobrunner.engine.resume.retention import stores_in_cluster_directory
@@ -100,7 +100,7 @@ def test_file_keeps_the_options_of_its_job(tmp_path: Path, seaweed_server: Store
         assert stream.read() == b"a\n"
 
 
-class EagerSink(DataSink):
+class EagerSink(PartSink):
     def read_back(self, part: StoredPart) -> Iterator[bytes]:
         with open_input(part.file.url) as file:
             return iter(file.read().splitlines())

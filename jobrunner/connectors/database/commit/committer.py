@@ -37,6 +37,7 @@ from jobrunner.connectors.database.commit.session import RESERVED_PREFIX
 from jobrunner.connectors.database.format import Database, named_table, output_url
 from jobrunner.connectors.database.output import DatabaseOutput
 from jobrunner.connectors.database.writing.parts import DatabaseTarget
+from jobrunner.data.formats.outputs import merge_rule_of
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.protocol.run_report import Commit, RunReport
@@ -108,7 +109,7 @@ class DatabaseCommitter(OutputCommitter):
         if request.is_trial:
             mode = "error"
         table = resolve_table(address, table)
-        target = DatabaseTarget(address=address, table=table, mode=mode, merge=format.open_sink().merge_rule())
+        target = DatabaseTarget(address=address, table=table, mode=mode, merge=merge_rule_of(format))
 
         columns = None
         if database_exists(address):

@@ -12,7 +12,15 @@ import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, DataSink, OutputFormat, RecordWriter, StoredPart
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    ChunkedWriter,
+    DataSink,
+    OutputFormat,
+    PartSink,
+    RecordWriter,
+    StoredPart,
+)
 from jobrunner.data.formats.textual.text import as_binary, as_bytes
 from jobrunner.data.storage.filesystem import changed_error
 from jobrunner.support.errors import BadInput, SpecError
@@ -60,7 +68,7 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
         return _RecordsSink(self)
 
 
-class _RecordsSink(DataSink):
+class _RecordsSink(PartSink):
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("fixed-length records do not mark the end of the key; read them with open(part)")
 

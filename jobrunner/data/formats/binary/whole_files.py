@@ -196,7 +196,6 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
 
 class _WholeFileSource(FileSource):
     format: Files
-    one_record_per_file = True
 
     def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         # Do not prefetch a large file: the map function may need only its header.

@@ -21,7 +21,7 @@ from jobrunner.data.formats.lakehouse.schemas import (
     walk,
     with_children,
 )
-from jobrunner.data.formats.lakehouse.table import BaseTableSink, LakehouseTarget, TableLayout
+from jobrunner.data.formats.lakehouse.table import CatalogTableSink, LakehouseTarget, TableLayout, TableSink
 from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.support.errors import SpecError
 
@@ -38,7 +38,7 @@ def conversion_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Sche
     return pa.schema([_overwritten_field(target, field, old_fields.get(field.name)) for field in stored_schema])
 
 
-def with_stored_types(schema: pa.Schema, sink: BaseTableSink) -> pa.Schema:
+def with_stored_types(schema: pa.Schema, sink: TableSink) -> pa.Schema:
     """Convert a schema to the types that the table format stores. Unsupported types are left unchanged."""
 
     def transform(field: pa.Field) -> pa.Field:
@@ -47,7 +47,7 @@ def with_stored_types(schema: pa.Schema, sink: BaseTableSink) -> pa.Schema:
     return pa.schema([map_fields(field, transform) for field in schema])
 
 
-def schema_problem(schema: pa.Schema, sink: BaseTableSink, *, is_final: bool = True) -> str:
+def schema_problem(schema: pa.Schema, sink: TableSink, *, is_final: bool = True) -> str:
     """Return why a result of `with_stored_types` cannot be the schema of a table, or "".
 
     Unless `is_final` is set, columns without values are accepted, because other tasks may still infer their types.
@@ -86,7 +86,7 @@ def _overwritten_field(target: LakehouseTarget, new: pa.Field, old: pa.Field | N
     if old is None:
         return new
     assert target.layout is not None
-    if target.address.sink.has_field_ids and old.name in target.layout.kept_columns:
+    if isinstance(target.address.sink, CatalogTableSink) and old.name in target.layout.kept_columns:
         return old
     if new.type in (old.type, pa.null()):
         return old.with_nullable(new.nullable)
@@ -98,7 +98,7 @@ def evolved_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Schema:
     fields = list(conversion_schema(target, row_schema))
     if target.schema_mode == "merge":
         fields = drop_untyped(fields)
-    if target.address.sink.has_field_ids:
+    if isinstance(target.address.sink, CatalogTableSink):
         last_id = 0
         if target.layout is not None:
             last_id = target.layout.last_field_id

@@ -1,46 +1,50 @@
-"""The base classes of a table format, its source and its sink, and the loading of the table at an address."""
+"""The base classes of a table format and its source, and the loading of the table at an address."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, BinaryIO, get_args
+from typing import BinaryIO, get_args
 
 import msgspec
 
 from jobrunner.data.formats.inputs import DataSource, InputFormat
 from jobrunner.data.formats.lakehouse.output import LakehouseOutput
+from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
 from jobrunner.data.formats.lakehouse.table import (
     ADDRESS_FILE,
-    BaseTableSink,
+    CatalogTableSink,
     LakehouseTable,
     LakehouseTarget,
     Mode,
     PartitionField,
     SchemaMode,
     TableAddress,
+    TableSink,
     TableSnapshot,
+    directory_problem,
+    recorded_address,
     table_errors,
 )
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.data.formats.options import check_choice, hints_of, normalize_column_names, with_hints
-from jobrunner.data.formats.outputs import RowWriter
+from jobrunner.data.formats.options import check_choice, hints_of, normalize_column_names
+from jobrunner.data.formats.outputs import OutputFormat, RowWriter, TransactionalFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import ENTRY_POINT_GROUP, class_named, load_format, require_extras
 from jobrunner.data.formats.tabular.tables import TableFormat
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.planning_cache import cached_for_planning
-from jobrunner.data.storage.urls import canonical_url, refuse_password, shown_url
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy, OutputPlan
 
-if TYPE_CHECKING:
-    pass
+# The others must find and read the data files that they replace.
+_PLUGIN_MODES = ("error", "append", "overwrite")
 
 
-class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
+class LakehouseFormat(TableFormat, TransactionalFormat, InputFormat, frozen=True, kw_only=True):
     """Base class of table formats, with the options that `Delta` describes. A subclass adds its own as fields.
 
     It sets `extension`, implements `open_source` and `open_sink`, and must be registered under the sink's `kind`.
@@ -66,17 +70,18 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(
                 f"{sink.name} is a subclass of {registered.__name__}; use {registered.__name__}(...) itself"
             )
-        check_choice("mode", self.mode, sink.modes)
+        modes = [mode for mode in sink.modes if mode in _PLUGIN_MODES or isinstance(sink, ParquetTableSink)]
+        check_choice("mode", self.mode, modes)
         self._check_schema_mode()
-        sink.row_policy()  # Validates `on_error`.
+        row_policy_of(self)  # Validates `on_error`.
         normalize_column_names(self, "partition_by", "columns", "on")
-        if self.partition_by and not sink.can_partition:
+        if self.partition_by and not isinstance(sink, ParquetTableSink):
             raise SpecError(f"{sink.name} does not support partition_by=")
-        if self.on and "merge" not in sink.modes:
+        if self.on and "merge" not in modes:
             raise SpecError(f"{sink.name} does not support merging with on=")
         self._check_merge_options()
         # Reuse the base class's validation of `schema` and `partition_by`.
-        TableFormat(schema=self.schema, partition_by=() if sink.derives_partitions else self.partition_by)
+        TableFormat(schema=self.schema, partition_by=() if isinstance(sink, CatalogTableSink) else self.partition_by)
 
         source = self.open_source()
         version = source.pinned_version
@@ -95,7 +100,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         # This merges into an empty table.
         mode = "merge" if self.mode == "overwrite" and self.on else self.mode
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(mode=mode)
-        if self.delete_if and self.delete_if in [field.column for field in self.open_sink().partition_fields()]:
+        if self.delete_if and self.delete_if in [field.column for field in partition_fields_of(self)]:
             raise SpecError(f"cannot partition by {self.delete_if!r}: the delete_if column is not stored")
 
     def open_source(self) -> TableSource:
@@ -111,10 +116,29 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(f"output_format: {type(self).__name__}({option}=...) is only for input")
 
     def partitioning(self) -> Sequence[str]:
-        return self.open_sink().new_table_output().partitioning()
+        return self._new_table_output().partitioning()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return self.open_sink().new_table_output().open_rows(stream, schema)
+        return self._new_table_output().open_rows(stream, schema)
+
+    def _new_table_output(self) -> LakehouseOutput:
+        target = LakehouseTarget(TableAddress(self.open_sink().kind, ""), self.mode, partition_fields_of(self))
+        return LakehouseOutput(target, hints_of(self).checked_columns)
+
+
+def partition_fields_of(format: LakehouseFormat) -> tuple[PartitionField, ...]:
+    sink = format.open_sink()
+    if isinstance(sink, CatalogTableSink):
+        return sink.partition_fields()
+    return tuple(map(PartitionField, format.partition_by))
+
+
+def row_policy_of(format: OutputFormat) -> ErrorPolicy | None:
+    """Return the policy for a dataset's rows that do not fit the table, or None if they fail the job."""
+    if not isinstance(format, LakehouseFormat):
+        return None
+    policy = error_policy(format.on_error, retries=0)
+    return policy and msgspec.structs.replace(policy, name=f"write_{format.open_sink().kind}")
 
 
 class InputTable(msgspec.Struct, frozen=True):
@@ -139,7 +163,6 @@ class TableSource(DataSource):
         super().__init__(format)
         self.pinned_version = pinned_version
         self.version_option = version_option
-        self.required_extra = format.open_sink().required_extra
 
     def addresses(self, urls: Sequence[str]) -> list[TableAddress]:
         """Return the distinct tables that a run's `input` names. Raises SpecError."""
@@ -165,57 +188,15 @@ class TableSource(DataSource):
                 if planned_snapshot(address) is not None:
                     return False
                 names = os.listdir(address.name) if os.path.isdir(address.name) else []
-            if problem := address.sink.directory_problem(address.name, names):
+            if problem := directory_problem(address.sink, address.name, names):
                 fix = "for another format, pass a dataset, such as jr.read_parquet(path)"
                 raise SpecError(f"skip_existing: {problem}; {fix}")
         return True
 
 
-class TableSink(BaseTableSink):
-    """The sink of a table format. A subclass sets `kind`, and implements `open_table`, `open_file` and `read_footer`.
-
-    jobrunner names and stages the data files, converts rows to the table's types, and runs the commit protocol. Tasks
-    and commits open the sink of a format with default options, so `address` must capture all options that they need.
-    The base class describes the attributes.
-    """
-
-    format: LakehouseFormat
-
-    def address(self, url: str) -> TableAddress:
-        """Resolve the user's path, URL or identifier. Raises SpecError."""
-        refuse_password(url, "table")
-        return TableAddress(self.kind, canonical_url(url))
-
-    def with_checked_columns(self, columns: tuple[str, ...] | None) -> LakehouseFormat:
-        return with_hints(self.format, checked_columns=columns)
-
-    def partition_fields(self) -> tuple[PartitionField, ...]:
-        """Parse the option `partition_by`."""
-        return tuple(map(PartitionField, self.format.partition_by))
-
-    def row_policy(self) -> ErrorPolicy | None:
-        policy = error_policy(self.format.on_error, retries=0)
-        return policy and msgspec.structs.replace(policy, name=f"write_{self.kind}")
-
-    def merge_rule(self) -> MergeRule | None:
-        format = self.format
-        return MergeRule(tuple(format.on), format.sequence_by, format.delete_if) if format.on else None
-
-    def rows_only_reason(self) -> str:
-        return f"{self.name} writes only rows"
-
-    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        return self.new_table_output().open_sink().derive_partitions(batch)
-
-    def new_table_output(self) -> LakehouseOutput:
-        """Return an output that assumes a new table, for runs that never open one, such as `run_inline`."""
-        target = LakehouseTarget(TableAddress(self.kind, ""), self.format.mode, self.partition_fields())
-        return LakehouseOutput(target, hints_of(self.format).checked_columns)
-
-
 def planned_output(plan: OutputPlan) -> LakehouseOutput:
     format: LakehouseFormat | LakehouseOutput = load_format(plan.format)
-    return format.open_sink().new_table_output() if isinstance(format, LakehouseFormat) else format
+    return format._new_table_output() if isinstance(format, LakehouseFormat) else format
 
 
 def stored_address(url: str) -> TableAddress | None:
@@ -227,8 +208,8 @@ def stored_address(url: str) -> TableAddress | None:
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise SpecError(shown_url(f"{url}/{ADDRESS_FILE} cannot be read: {error}")) from error
-    address = address.sink.recorded_address(address, directory=url, record=ADDRESS_FILE)
-    if address.sink.has_catalog:
+    address = recorded_address(address, directory=url, record=ADDRESS_FILE)
+    if isinstance(address.sink, CatalogTableSink):
         with table_errors("read", address):
             snapshot = planned_snapshot(address)
         if snapshot is not None and snapshot.location != url:

@@ -14,7 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry, TableAddress, TableSnapshot
+from jobrunner.data.formats.lakehouse.table import (
+    BrokenHistoryError,
+    HistoryEntry,
+    ParquetSnapshot,
+    TableAddress,
+    as_parquet,
+)
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.error_text import first_few
@@ -43,7 +49,7 @@ class TableIncrement(msgspec.Struct, frozen=True):
 
 
 def scan_appended(
-    address: TableAddress, snapshot: TableSnapshot, start: TablePosition, on_changed: OnChanged
+    address: TableAddress, snapshot: ParquetSnapshot, start: TablePosition, on_changed: OnChanged
 ) -> SnapshotScan:
     """Return the rows that were appended after `start` and not deleted since, with the columns of `snapshot`.
 
@@ -54,7 +60,9 @@ def scan_appended(
     latest = snapshot.scan()
 
     def files_at(version: int) -> dict[str, ScanFile]:
-        return {file.url: file for file in load_snapshot(address, version).scan().files_for_schema_of(latest)}
+        return {
+            file.url: file for file in as_parquet(load_snapshot(address, version)).scan().files_for_schema_of(latest)
+        }
 
     known_files = {file.url: file for file in latest.files}
     # Newest first: a later version often lists the files of earlier commits too.

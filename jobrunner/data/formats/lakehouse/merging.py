@@ -19,7 +19,7 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.data.formats.lakehouse.scan import SnapshotScan, make_scan
-from jobrunner.data.formats.lakehouse.table import Interval, KeyRanges, TableSnapshot
+from jobrunner.data.formats.lakehouse.table import Interval, KeyRanges, TableSnapshot, as_parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has_bounds
 
 INTERVALS_MAX = 1_024  # Per column.
@@ -60,6 +60,7 @@ def ordered_bytes(bound: int | bytes) -> bytes:
 
 def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:
     """Return a snapshot's files with their intervals of the key columns. Raises SpecError and the library's errors."""
+    snapshot = as_parquet(snapshot)
     scan = snapshot.scan()
     intervals = {}
     for field in scan.stored_schema:

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
-from jobrunner.data.formats.lakehouse.table import LakehouseTarget
+from jobrunner.data.formats.lakehouse.table import CatalogTableSink, LakehouseTarget
 from jobrunner.data.formats.lazy_imports import known_columns, pa
-from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.outputs import DataSink, DerivedPartitionSink, OutputFormat, PartSink, RowWriter
+from jobrunner.data.formats.registry import required_extra
+from jobrunner.support.extras import NeedsExtra
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.values.known_columns import KnownColumns
@@ -32,7 +34,7 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return self.target.address.sink.format.preload
 
     def partitioning(self) -> Sequence[str]:
-        if not self.target.address.sink.derives_partitions:
+        if not isinstance(self.target.address.sink, CatalogTableSink):
             return [field.column for field in self.target.partition]
 
         # Readers take such values from the metadata, so the directories only need distinct, valid names.
@@ -49,31 +51,24 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return TableRowWriter(stream, schema, self.target)
 
     def open_sink(self) -> DataSink:
-        return _PlannedTableSink(self)
+        has_catalog = isinstance(self.target.address.sink, CatalogTableSink)
+        return _PlannedCatalogSink(self) if has_catalog else _PlannedTableSink(self)
 
 
-class _PlannedTableSink(DataSink):
+class _PlannedTableSink(PartSink, NeedsExtra):
     format: LakehouseOutput
 
     def __init__(self, format: LakehouseOutput) -> None:
         super().__init__(format)
         self._table = format.target.address.sink
-        self.required_extra = self._table.required_extra
-        self.keeps_partition_columns = self._table.keeps_partition_columns
-        self.derives_partitions = self._table.derives_partitions
+        self.required_extra = required_extra(self._table.format)
 
     @property
     def name(self) -> str:
         return self._table.name
 
     def rows_only_reason(self) -> str:
-        return self._table.rows_only_reason()
-
-    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        # It imports pyarrow.
-        from jobrunner.data.formats.lakehouse.writer import partition_values
-
-        return partition_values(batch, self.format.target)
+        return f"{self.name} writes only rows"
 
     def known_columns(self) -> KnownColumns | None:
         target = self.format.target
@@ -92,3 +87,13 @@ class _PlannedTableSink(DataSink):
 
     def file_bytes_max(self) -> int | None:
         return None if self.format.target.merge is None else _MERGED_FILE_BYTES
+
+
+class _PlannedCatalogSink(_PlannedTableSink, DerivedPartitionSink):
+    format: LakehouseOutput
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        # It imports pyarrow.
+        from jobrunner.data.formats.lakehouse.writer import partition_values
+
+        return partition_values(batch, self.format.target)

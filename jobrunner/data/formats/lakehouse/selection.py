@@ -19,7 +19,7 @@ from jobrunner.data.formats.inputs import (
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
-from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import ParquetSnapshot, TableAddress, table_errors
 from jobrunner.data.formats.scans import (
     CONSTANT_BYTES,
     ScanFilter,
@@ -39,7 +39,7 @@ _FOOTERS_MAX = 256
 class ScannedTable:
     """One version of a table. Raises SpecError."""
 
-    def __init__(self, address: TableAddress, snapshot: TableSnapshot, scan: snapshots.SnapshotScan) -> None:
+    def __init__(self, address: TableAddress, snapshot: ParquetSnapshot, scan: snapshots.SnapshotScan) -> None:
         self.address = address
         self.snapshot = snapshot
         self.scan = scan

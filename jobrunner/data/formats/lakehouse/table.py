@@ -14,10 +14,10 @@ import msgspec
 
 from jobrunner.data.formats.lazy_imports import pa, table_schemas
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter, TransactionalFormat
 from jobrunner.data.formats.registry import class_named, resolve_format
 from jobrunner.data.storage.filesystem import open_filesystem
-from jobrunner.data.storage.urls import scheme_of, shown_url
+from jobrunner.data.storage.urls import canonical_url, refuse_password, scheme_of, shown_url
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
@@ -76,7 +76,7 @@ class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"the {self.kind.title()} table {shown_url(self.name)}"
 
     @property
-    def sink(self) -> BaseTableSink:
+    def sink(self) -> TableSink:
         """The sink of the table's format. Raises SpecError if that is not installed."""
         return _default_sink(self.kind)
 
@@ -96,9 +96,9 @@ def is_identifier(text: str) -> bool:
 
 
 @cache
-def _default_sink(kind: str) -> BaseTableSink:
+def _default_sink(kind: str) -> TableSink:
     sink = resolve_format("the table format", kind, OutputFormat).open_sink() if class_named(kind) else None
-    if not isinstance(sink, BaseTableSink):
+    if not isinstance(sink, TableSink):
         raise SpecError(f"the table format {kind!r} is not installed; install its package on every host")
     return sink
 
@@ -242,10 +242,7 @@ class BrokenHistoryError(Exception):
 
 
 class TableSnapshot(ABC):
-    """One version of a table. Its methods raise SpecError if the table uses an unsupported feature.
-
-    The abstract methods and `contents` are enough to commit. The others add merging, history and compaction.
-    """
+    """One version of a table. Its methods raise SpecError if the table uses an unsupported feature."""
 
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
     location: str  # The canonical URL of the table's directory.
@@ -293,46 +290,57 @@ class TableSnapshot(ABC):
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:  # noqa: B027 - optional
         """Delete the metadata files of a job's transactions, if this version proves that they can never apply."""
 
+    @abstractmethod
     def contents(self, columns: Sequence[str]) -> TableContents:
-        """Return these columns, or all if there are none, for `open_output` and `verify`. The default needs `scan`."""
+        """Return these columns, or all if there are none, for `open_output` and `verify`."""
+
+
+class ParquetSnapshot(TableSnapshot):
+    """One version of a built-in table, with what pruning, merges, incremental loads and compaction need."""
+
+    def contents(self, columns: Sequence[str]) -> TableContents:
         # It imports pyarrow.
         from jobrunner.data.formats.lakehouse.scan import read_scan
 
         scan = self.scan().select(columns)
         return TableContents(scan.schema, scan.files, partial(read_scan, scan))
 
-    # --- optional, for tables of Parquet files ---
-
+    @abstractmethod
     def scan(self) -> SnapshotScan:
         """Return the files with the rows of this version."""
-        raise NotImplementedError
 
+    @abstractmethod
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
         """Return the recorded range of a column in each of `files`, keyed by URL.
 
         `field` must come from the scan's `stored_schema`, whose metadata identifies the column in data files.
         """
-        raise NotImplementedError
 
+    @abstractmethod
     def partition_columns(self) -> Sequence[str]:
         """Return the columns from which the table derives its partitions."""
-        raise NotImplementedError
 
+    @abstractmethod
     def history_since(self, start: TablePosition) -> list[HistoryEntry]:
         """Return the commits after `start`, oldest first. Call it on the latest version. Raises BrokenHistoryError."""
-        raise NotImplementedError
 
+    @abstractmethod
     def was_rolled_back(self, job: JobId, base: int) -> bool:
         """Return True if the table was rolled back past the commit that the job made on top of version `base`."""
-        raise NotImplementedError
 
+    @abstractmethod
     def compacted_schema(self) -> pa.Schema:
         """Return the columns of a data file, after checking that jobrunner can compact this table."""
-        raise NotImplementedError
 
+    @abstractmethod
     def compactable_files(self) -> dict[str, FilePartition]:
         """Return the partitions of the files that a compaction can replace, by URL."""
-        raise NotImplementedError
+
+
+def as_parquet(snapshot: TableSnapshot) -> ParquetSnapshot:
+    """Narrow the type of a snapshot, once the caller has refused the tables of plug-ins."""
+    assert isinstance(snapshot, ParquetSnapshot)
+    return snapshot
 
 
 class LakehouseTable(ABC):
@@ -361,30 +369,29 @@ class LakehouseTable(ABC):
         return TransactionState.OPEN
 
 
-class BaseTableSink(DataSink):
-    """The part of a `TableSink` that is the same for all options, and so follows from a table's address.
+class TableSink(DataSink):
+    """The sink of a table format. A subclass sets `kind`, and implements `open_table`, `open_file` and `read_footer`.
+
+    jobrunner names and stages the data files, converts rows to the table's types, and runs the commit protocol. Tasks
+    and commits open the sink of a format with default options, so `address` must capture all options that they need.
 
     Attributes:
         kind: The name under which the format is registered.
-        modes: Add "append" only if it can be conditional on a version. Merging needs Parquet files.
+        modes: Add "append" only if it can be conditional on a version. A plug-in can have no further mode.
         data_prefix: How the paths of a job's data files start, relative to the table. It ends in "{job}/" or "{job}-".
         own_names: The entries that the format itself creates in a table's directory.
-        log_directory: For a built-in format, a subdirectory that identifies its tables.
-        has_catalog: True if a catalog names the table and commits to it. Otherwise the directory does both.
-        has_field_ids: True if data files identify columns by ids, which jobrunner then assigns as Iceberg does.
-        can_partition: True if the option `partition_by` is supported.
     """
 
+    format: TransactionalFormat
     kind: str
     modes: Sequence[str] = ("error", "overwrite")
-    committer = "table"
-    description = "a table"
     data_prefix = "{job}/"
     own_names: Sequence[str] = ()
-    log_directory = ""
-    has_catalog = False
-    has_field_ids = False
-    can_partition = False
+
+    def address(self, url: str) -> TableAddress:
+        """Resolve the user's path, URL or identifier. Raises SpecError."""
+        refuse_password(url, "table")
+        return TableAddress(self.kind, canonical_url(url))
 
     def open_table(self, address: TableAddress) -> LakehouseTable:
         """Return the table to commit to, which may not exist, without any I/O."""
@@ -406,18 +413,41 @@ class BaseTableSink(DataSink):
         """Return False to refuse a result of `stored_type`."""
         return True
 
-    def recorded_address(self, address: TableAddress, *, directory: str, record: str) -> TableAddress:
-        """Return a safe address for one in the file `record`, which other users may have written. Raises SpecError."""
-        # The table may be mounted at another path here.
-        return TableAddress(self.kind, directory)
 
-    def directory_problem(self, location: str, names: Iterable[str]) -> str:
-        """Return why a directory with these entries cannot become a table, or "". Vacuuming would delete them."""
-        own_names = (ADDRESS_FILE.partition("/")[0], *self.own_names)
-        foreign_names = [name for name in names if name not in own_names and not name.startswith("j-")]
-        if self.has_catalog or not foreign_names:
-            return ""
-        return f"{shown_url(location)} is neither a {self.name} table nor empty (it has {min(foreign_names)})"
+class CatalogTableSink(TableSink):
+    """The sink of tables such as Iceberg's, which a catalog names and commits to.
+
+    Their data files identify columns by ids and store all of them, and transforms compute the partition values.
+    """
+
+    def trusted_address(self, address: TableAddress, record_url: str) -> TableAddress:
+        """Implement `recorded_address`."""
+        raise NotImplementedError
+
+    def partition_fields(self) -> tuple[PartitionField, ...]:
+        """Parse the option `partition_by`."""
+        raise NotImplementedError
+
+    def transform(self, column: pa.Array, transform: str, result_type: pa.DataType) -> pa.Array:
+        """Return the partition value for each value of a column."""
+        raise NotImplementedError
+
+
+def recorded_address(address: TableAddress, *, directory: str, record: str) -> TableAddress:
+    """Return a safe address for one in the file `record`, which other users may have written. Raises SpecError."""
+    if isinstance(address.sink, CatalogTableSink):
+        return address.sink.trusted_address(address, f"{directory}/{record}")
+    # The table may be mounted at another path here.
+    return TableAddress(address.sink.kind, directory)
+
+
+def directory_problem(sink: TableSink, location: str, names: Iterable[str]) -> str:
+    """Return why a directory with these entries cannot become a table, or "". Vacuuming would delete them."""
+    own_names = (ADDRESS_FILE.partition("/")[0], *sink.own_names)
+    foreign_names = [name for name in names if name not in own_names and not name.startswith("j-")]
+    if isinstance(sink, CatalogTableSink) or not foreign_names:
+        return ""
+    return f"{shown_url(location)} is neither a {sink.name} table nor empty (it has {min(foreign_names)})"
 
 
 @contextmanager

@@ -33,11 +33,13 @@ from jobrunner.data.formats.lakehouse.schemas import (
     with_only_ids,
 )
 from jobrunner.data.formats.lakehouse.table import (
+    CatalogTableSink,
     DataFile,
     LakehouseTarget,
     PartitionField,
     TableAddress,
     TableLayout,
+    TableSink,
 )
 from jobrunner.data.formats.outputs import BadOutput, RowWriter
 from jobrunner.data.formats.tabular.parquet import Compression, ParquetRowWriter, leaf_columns
@@ -113,7 +115,7 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
         raise SpecError(f"partition_by= must match the partitioning of {address}, which is {existing}, not {requested}")
     if reason := _partitioning_problem(layout.schema, layout.partition):
         raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
-    if not address.sink.derives_partitions:
+    if not isinstance(address.sink, CatalogTableSink):
         check_partition_names([field.column for field in layout.partition])
 
 
@@ -238,7 +240,7 @@ def _convert_column(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
 
 
 def partition_values(batch: pa.RecordBatch, target: LakehouseTarget) -> list[pa.Array]:
-    """Return the values of Iceberg's partition fields for each row. Raises BadOutput."""
+    """Return the values of the derived partition fields for each row. Raises BadOutput."""
     arrays = []
     for field in target.partition:
         # A later batch may have a missing column. If none does, the commit fails.
@@ -248,33 +250,17 @@ def partition_values(batch: pa.RecordBatch, target: LakehouseTarget) -> list[pa.
         source = with_stored_types(pa.schema([batch.schema.field(field.column)]), target.address.sink)
         if reason := _partitioning_problem(source, [field]):
             raise BadOutput(reason)
-        arrays.append(_apply_transform(_convert_column(batch, source.field(0)), field.transform))
+        arrays.append(_apply_transform(_convert_column(batch, source.field(0)), field.transform, target.address.sink))
     return arrays
 
 
-def _apply_transform(column: pa.Array, transform: str) -> pa.Array:
+def _apply_transform(column: pa.Array, transform: str, sink: TableSink) -> pa.Array:
     if transform == "identity":
         return column
     if transform == "void" or pa.types.is_null(column.type):
         return pa.nulls(len(column))
-    from pyiceberg import transforms, types
-
-    data_type = column.type
-    source: types.IcebergType = types.LongType()
-    if pa.types.is_string(data_type):
-        source = types.StringType()
-    elif pa.types.is_timestamp(data_type):
-        source = types.TimestampType()
-        column = column.view(pa.int64())
-    elif pa.types.is_date32(data_type):
-        source = types.DateType()
-        column = column.view(pa.int32())
-    elif pa.types.is_binary(data_type):
-        source = types.BinaryType()
-    function = transforms.parse_transform(transform).transform(source)
-    encoded = column.dictionary_encode()
-    values = pa.array(list(map(function, encoded.dictionary.to_pylist())), _result_type(data_type, transform))
-    return values.take(encoded.indices)
+    assert isinstance(sink, CatalogTableSink)
+    return sink.transform(column, transform, _result_type(column.type, transform))
 
 
 def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
@@ -328,7 +314,7 @@ def inspect_file(
         )
 
     omitted = []
-    if not address.sink.keeps_partition_columns:
+    if not isinstance(address.sink, CatalogTableSink):
         omitted = [field.column for field in layout.partition]
     expected = [field for field in schema if field.name not in omitted]
     if reason := schema_mismatch(list(with_only_ids(footer.schema)), expected):

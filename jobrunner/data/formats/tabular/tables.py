@@ -13,7 +13,7 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa, row_values, value_types
-from jobrunner.data.formats.outputs import DataSink, PartitionedFormat, RecordWriter, RowWriter, StoredPart
+from jobrunner.data.formats.outputs import PartitionedFormat, PartSink, RecordWriter, RowWriter, StoredPart
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
@@ -45,7 +45,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         return load_schema(self.schema)
 
 
-class ColumnarSink(DataSink):
+class ColumnarSink(PartSink):
     def _part_batches(self, part: StoredPart) -> Iterator[pa.RecordBatch]:
         read_batches = self.batch_reader()
         assert read_batches is not None, "a format without a batch reader overrides _read_rows and _read_back"

@@ -22,6 +22,7 @@ from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pa_
 from jobrunner.data.formats.outputs import (
     BadOutput,
     DataSink,
+    PartSink,
     RecordWriter,
     RowTextEncoder,
     RowWriter,
@@ -124,7 +125,7 @@ class Csv(CsvOptions, frozen=True):
         return CsvSink(self)
 
 
-class CsvSink(DataSink):
+class CsvSink(PartSink):
     format: Csv
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:

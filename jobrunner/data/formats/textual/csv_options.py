@@ -11,11 +11,10 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, overrides
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
-from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.textual.csv_sample import sample_quotes_newlines
 from jobrunner.data.formats.textual.lines import LineFormat, LineSource
@@ -68,7 +67,7 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         return with_hints(self, typed_columns=typed_columns)
 
     def open_source(self) -> CsvSource:
-        return CsvSource(self)
+        return CsvSource(self) if overrides(self, "read") else BuiltInCsvSource(self)
 
 
 class CsvSource(ColumnOptionSource, LineSource):
@@ -107,10 +106,20 @@ class CsvSource(ColumnOptionSource, LineSource):
         line_ends = partial(self.count_line_ends, before=b"")
         return text_table_size(files, schema, encoding=self.format.encoding or context.encoding, rows_max=line_ends)
 
-    def has_rows(self, files: Sequence[InputFile], context: ReadContext) -> bool:
-        if not self.parses_text:
-            return True
+    @property
+    def infers_types(self) -> bool:
+        return super().infers_types and self.format.infer_types is not False
 
+    def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
+        as_text = with_hints(replace(self.format, infer_types=False, types={}, columns=()), path_column=None)
+        return with_stored_columns(as_text, file, names, context)
+
+
+class BuiltInCsvSource(CsvSource):
+    """CSV with the built-in reader, which can parse its text as any type."""
+
+    def has_rows(self, files: Sequence[InputFile], context: ReadContext) -> bool:
+        """Return False if the files have only headers, and so cannot tell the types of their columns."""
         as_text = replace(self.format, infer_types=False, types={})
         strict = replace(context, skip_record=None)
         readers = (open_range(as_text, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
@@ -120,24 +129,12 @@ class CsvSource(ColumnOptionSource, LineSource):
             # A malformed row counts. The job reports the error when it reads the file.
             return True
 
-    @property
-    def parses_text(self) -> bool:
-        # A subclass may have its own reader.
-        return is_built_in(self.format)
-
-    @property
-    def infers_types(self) -> bool:
-        return super().infers_types and self.format.infer_types is not False
-
     def with_settled_types(self, types: Mapping[str, pa.DataType]) -> FileInputFormat:
+        """Return a format that parses text as if these types, which it has inferred, were declared."""
         return replace(self.format, types={**self.format.types, **types})
 
-    def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
-        as_text = with_hints(replace(self.format, infer_types=False, types={}, columns=()), path_column=None)
-        return with_stored_columns(as_text, file, names, context)
-
     def for_dataset(self) -> InputFormat:
-        # Require type inference, so that files that cannot be sampled are not silently read as strings.
-        if self.format.infer_types is None and is_built_in(self.format):
+        """Require type inference, so that files that cannot be sampled are not silently read as strings."""
+        if self.format.infer_types is None:
             return replace(self.format, infer_types=True)
         return self.format

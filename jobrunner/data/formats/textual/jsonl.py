@@ -26,6 +26,7 @@ from jobrunner.data.formats.inputs import (
     ReadContext,
     RecordReader,
     open_range,
+    overrides,
     path_value,
     rows_of,
     unsplittable_error,
@@ -49,6 +50,7 @@ from jobrunner.data.formats.outputs import (
     BadOutput,
     DataSink,
     PartitionedFormat,
+    PartSink,
     RecordWriter,
     RowTextEncoder,
     RowWriter,
@@ -169,12 +171,10 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return JsonSink(self)
 
     def open_source(self) -> JsonSource:
-        return JsonSource(self)
+        return JsonSource(self) if overrides(self, "read", "table_schema") else BuiltInJsonSource(self)
 
 
 class JsonSource(ColumnOptionSource, LineSource):
-    """The source of `JsonLines`. A user's subclass may change the records, so less is known about it."""
-
     format: JsonLines
 
     @property
@@ -186,25 +186,26 @@ class JsonSource(ColumnOptionSource, LineSource):
         encoding = self.format.encoding or context.encoding
         return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
 
-    @property
-    def may_know_columns(self) -> bool:
-        return self.has_schema if type(self.format) is JsonLines else super().may_know_columns
-
     def declared_types(self) -> dict[str, pa.DataType]:
         schema = self.format.table_schema((), ReadContext()) or ()
         return super().declared_types() | {field.name: field.type for field in schema}
 
-    @property
-    def declares_schema(self) -> bool:
-        return self.format.schema is not None
+    def directory_columns(self, file: InputFile) -> Iterable[str]:
+        # Without a schema the format reports no partition columns, since its reader adds them.
+        return ColumnOptions.partition_columns(self.format, file)
+
+
+class BuiltInJsonSource(JsonSource):
+    """JSON with the built-in reader, whose records are known to be as the files have them."""
 
     @property
-    def omits_nulls(self) -> bool:
-        return type(self.format) is JsonLines
+    def may_know_columns(self) -> bool:
+        return self.has_schema
 
     def absent_fields(
         self, files: Sequence[InputFile], names: Set[str], context: ReadContext, *, blocks_per_file: int | None
     ) -> list[str]:
+        """Return those of `names` that no record has, if there are any records."""
         absent = set(names).intersection(self.format.columns or names) - {hints_of(self.format).path_column}
         plain_format = JsonLines(encoding=self.format.encoding)
         readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in files)
@@ -220,25 +221,23 @@ class JsonSource(ColumnOptionSource, LineSource):
             return []
         return sorted(absent) if has_records else []
 
-    def directory_columns(self, file: InputFile) -> Iterable[str]:
-        # Without a schema the format reports no partition columns, since its reader adds them.
-        return ColumnOptions.partition_columns(self.format, file)
-
     def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat:
-        return JsonLines(encoding=self.format.encoding) if type(self.format) is JsonLines else self.format
+        return JsonLines(encoding=self.format.encoding)
 
-    def with_long_lists(self) -> InputFormat | None:
-        return with_hints(self.format, wants_long_lists=True) if type(self.format) is JsonLines else None
+    def with_long_lists(self) -> InputFormat:
+        """Return a format whose lists of records are long enough to become record batches."""
+        return with_hints(self.format, wants_long_lists=True)
 
     def record_types(self) -> dict[str, pa.DataType]:
-        declared = self.format.types if type(self.format) is JsonLines else {}
+        """Return the types that some fields are known to have even without a scan."""
+        declared = self.format.types
 
         # These two apply to the numbers at any depth of a field, so the field itself may have another type.
         names = [name for name in declared if declared[name] not in ("int64", "float64")]
         return {name: value_texts.named_type(declared[name]) for name in names}
 
 
-class JsonSink(DataSink):
+class JsonSink(PartSink):
     format: JsonLines
     has_line_per_record = True
     shares_schema = False  # The files store no schema, so an empty part never needs rewriting.

@@ -35,6 +35,7 @@ from jobrunner.data.formats.outputs import (
     DataSink,
     FileStats,
     OutputFormat,
+    PartSink,
     RecordWriter,
     StoredPart,
     as_pair,
@@ -88,14 +89,8 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
         return TextSink(self)
 
 
-class TextSink(DataSink):
+class TextSink(PartSink):
     has_line_per_record = True
-    allows_hadoop_codecs = True
-
-    def __init__(self, format: OutputFormat) -> None:
-        super().__init__(format)
-        # A subclass may have its own writer.
-        self.takes_lines = type(format) in (Text, Lines)
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         if part.types == _WHOLE_LINE_TYPES:

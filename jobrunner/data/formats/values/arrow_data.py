@@ -6,9 +6,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
-from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, repeated_name
+from msgspec.structs import replace
+
+from jobrunner.data.formats.inputs import (
+    DataSource,
+    FormatScan,
+    InputFormat,
+    InputSplit,
+    ReadContext,
+    ScanSelection,
+    TableScan,
+    repeated_name,
+)
 from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
-from jobrunner.data.formats.scans import TableSize
+from jobrunner.data.formats.scans import ScanFilter, TableSize
+from jobrunner.data.formats.source_kinds import MemorySource
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -78,13 +90,19 @@ class ArrowData(InputFormat):
         return _ArrowDataSource(self)
 
 
-class _ArrowDataSource(DataSource):
+class _ArrowDataSource(MemorySource):
     format: ArrowData
-    has_unsized_work = True
-    splits_evenly = True
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
-        return TableSize(rows=len(self.format.table), bytes=self.format.table.select(schema.names).nbytes)
+    def scan(self, urls: Sequence[str], context: ReadContext) -> TableScan:
+        return _ArrowDataScan(self.format, urls, self.format.table.schema)
+
+
+class _ArrowDataScan(FormatScan):
+    _format: ArrowData
+
+    def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
+        table = self._format.table.select(list(columns))
+        return replace(super().select(columns, filter), measure=lambda: TableSize(rows=len(table), bytes=table.nbytes))
 
 
 def _convert_if_pandas(data: Any) -> Any:

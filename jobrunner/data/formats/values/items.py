@@ -17,6 +17,7 @@ from typing import Any
 
 from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import pa, value_batches
+from jobrunner.data.formats.source_kinds import MemorySource
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.ray_objects import refuse_ray_object
@@ -99,12 +100,7 @@ class Items(InputFormat):
         return file.getvalue()
 
     def open_source(self) -> DataSource:
-        return _ItemSource(self)
-
-
-class _ItemSource(DataSource):
-    has_unsized_work = True
-    splits_evenly = True
+        return MemorySource(self)
 
 
 def _shared_object(index: int) -> object:

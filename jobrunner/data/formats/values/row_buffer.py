@@ -41,7 +41,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
-from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTextEncoder
+from jobrunner.data.formats.outputs import BadOutput, DerivedPartitionSink, OutputFormat, RowTextEncoder, part_sink
 from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext, decode_table, encode_table
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
@@ -93,7 +93,7 @@ def map_columns(function: Callable[[T], U], columns: Iterable[T]) -> list[U]:
 def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
     """Return the schema with which a format writes batches of `batch_schema`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
-    known_columns = format.open_sink().known_columns()
+    known_columns = part_sink(format).known_columns()
 
     def check_types(*fields: pa.Field) -> None:
         (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, batch_schema.metadata)))
@@ -111,7 +111,7 @@ def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
             map_columns(check_types, batch_schema)
             raise
     schema = batch_schema if declared is None else declared
-    partition_by = () if format.open_sink().derives_partitions else format.partitioning()
+    partition_by = () if isinstance(part_sink(format), DerivedPartitionSink) else format.partitioning()
     for name in partition_by:
         if name not in schema.names:
             raise BadOutput(f"partition_by: there is no column {name!r}, only {', '.join(schema.names)}")
@@ -161,12 +161,12 @@ class RowBuffer:
         self.copies: list[dict[str, Any]] | None = None  # If set, collects a copy of every row.
         self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to copy at once, given the size of the previous ones.
         self._format = format
-        self._sink = format.open_sink()
+        self._sink = part_sink(format)
         self._bytes_max = bytes_max
 
         self._directory_names = list(format.partitioning())
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
-        if not self._sink.derives_partitions:
+        if not isinstance(self._sink, DerivedPartitionSink):
             self._partition_by = self._directory_names
         self._unseen_columns = set(self._partition_by)  # The partition columns that no row has had yet.
 
@@ -343,7 +343,7 @@ class RowBuffer:
         full_schema = self._declared_schema
         if full_schema is None:
             full_schema = pa.schema(list(self._struct_type()))
-        if self._sink.keeps_partition_columns:
+        if isinstance(self._sink, DerivedPartitionSink):
             return full_schema
         return pa.schema([field for field in full_schema if field.name not in self._partition_by], full_schema.metadata)
 
@@ -482,7 +482,7 @@ class RowBuffer:
         return join_batches(batches)
 
     def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        if self._sink.derives_partitions:
+        if isinstance(self._sink, DerivedPartitionSink):
             return self._sink.derive_partitions(batch)
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         return [columns.get(name, pa.nulls(len(batch))) for name in self._partition_by]

@@ -16,6 +16,7 @@ import tomli_w
 from packaging.requirements import InvalidRequirement, Requirement
 
 from jobrunner.data.formats.inputs import unwrapped
+from jobrunner.data.formats.registry import required_extra
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements, SideFile
@@ -143,8 +144,8 @@ class RequirementsReader:
                         self.pins[normalized(requirement.name)] = specifier.version
 
     def _check_pins(self, job: JobGraph) -> None:
-        extras = [unwrapped(source.format).open_source().required_extra for source in job.sources]
-        extras += [format.open_sink().required_extra for format in job.outputs.values()]
+        extras = [required_extra(unwrapped(source.format)) for source in job.sources]
+        extras += [required_extra(format) for format in job.outputs.values()]
         needed = [line for extra in extras if extra for line in REQUIREMENTS[extra.name]]
         if self.pins.get("numpy", "").startswith("1."):
             needed.append(ARROW_FOR_NUMPY_1)

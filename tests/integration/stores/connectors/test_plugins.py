@@ -142,7 +142,7 @@ def test_plugin_uses_only_public_names() -> None:
 
 
 def test_interfaces_are_documented() -> None:
-    for interface in (connectors.FileSource, connectors.TableSource, connectors.TableSink, connectors.TableSnapshot):
+    for interface in (connectors.TableSource, connectors.TableSink, connectors.TableSnapshot):
         methods = inspect.getmembers(interface, inspect.isfunction)
         assert [name for name, method in methods if not inspect.getdoc(method)] == []
 

@@ -1,17 +1,21 @@
-"""The source and sink of tables whose data files are Parquet, which jobrunner can prune, merge and compact."""
+"""The source of the built-in tables, whose data files are Parquet."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, BinaryIO, cast, get_args
+from typing import TYPE_CHECKING, cast
 
 from jobrunner.data.formats.inputs import InputSplit, ReadContext, TableScan, planning_of
-from jobrunner.data.formats.lakehouse.formats import TableSink, TableSource, load_snapshot
-from jobrunner.data.formats.lakehouse.table import FileFooter, Mode, TableAddress, TableSnapshot, table_errors
-from jobrunner.data.formats.lazy_imports import pa, pq, table_schemas
-from jobrunner.data.formats.outputs import RowWriter
+from jobrunner.data.formats.lakehouse.formats import TableSource, load_snapshot
+from jobrunner.data.formats.lakehouse.table import (
+    ParquetSnapshot,
+    TableAddress,
+    as_parquet,
+    table_errors,
+)
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.support.errors import SpecError
 
@@ -27,7 +31,7 @@ _EXCESS_FILES_MAX = 100
 
 
 class ParquetTableSource(TableSource):
-    has_history = True
+    pins_versions = True
 
     def scan(self, urls: Sequence[str], context: ReadContext) -> TableScan:
         # It imports pyarrow.
@@ -55,10 +59,10 @@ class ParquetTableSource(TableSource):
 
         return read_split(split.data, planning_of(context).hints)
 
-    def data_files(self, address: TableAddress, context: ReadContext) -> tuple[TableSnapshot, SnapshotScan]:
+    def data_files(self, address: TableAddress, context: ReadContext) -> tuple[ParquetSnapshot, SnapshotScan]:
         """Return the snapshot that the job reads and its files (only new files if incremental). Raises SpecError."""
         with table_errors("read", address):
-            snapshot = load_snapshot(address, self.pinned_version)
+            snapshot = as_parquet(load_snapshot(address, self.pinned_version))
             if planning_of(context).table_scans:
                 scan = cast("SnapshotScan", planning_of(context).table_scans[snapshot.location])
             else:
@@ -68,7 +72,7 @@ class ParquetTableSource(TableSource):
         return snapshot, scan.select(self.format.columns)
 
 
-def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: SnapshotScan) -> None:
+def _suggest_compaction(address: TableAddress, snapshot: ParquetSnapshot, scan: SnapshotScan) -> None:
     tiny_files = {file.url for file in scan.files if file.bytes < _TINY_FILE_BYTES}
     if len(tiny_files) > _EXCESS_FILES_MAX:
         # jobrunner cannot compact every table that it can read.
@@ -77,25 +81,3 @@ def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: Sn
             partitions = [partition for url, partition in snapshot.compactable_files().items() if url in tiny_files]
             if len(partitions) - len(set(partitions)) > _EXCESS_FILES_MAX:
                 logger.warning("%s has %d small files: run `jobrunner compact` or jr.compact", address, len(tiny_files))
-
-
-class ParquetTableSink(TableSink):
-    modes = get_args(Mode)
-    has_history = can_partition = True
-    uncompactable_features: str  # Why a compaction may skip a file.
-
-    def stored_type(self, data_type: pa.DataType) -> pa.DataType:
-        return table_schemas.portable_type(data_type)
-
-    def can_store(self, data_type: pa.DataType) -> bool:
-        return table_schemas.is_portable(data_type)
-
-    def open_file(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        # It imports pyarrow.
-        from jobrunner.data.formats.lakehouse.writer import DataFileWriter
-
-        return DataFileWriter(stream, schema)
-
-    def read_footer(self, url: str, stream: BinaryIO) -> FileFooter:
-        footer = pq.read_metadata(stream)
-        return FileFooter(footer.schema.to_arrow_schema(), footer.num_rows, footer)
