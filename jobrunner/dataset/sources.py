@@ -5,6 +5,7 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from jobrunner.client.job import Input
+from jobrunner.connectors.database.address import refuse_sqlalchemy
 from jobrunner.connectors.database.format import Database
 from jobrunner.connectors.delta.format import Delta
 from jobrunner.connectors.iceberg.format import Iceberg
@@ -345,6 +346,7 @@ def read_database(
         [{'id': 1}]
     """
     names = cast(tuple[str, ...], columns)
+    refuse_sqlalchemy(url)
     if hasattr(url, "cursor") and not isinstance(url, type):
         raise SpecError("read_database() needs a function that connects, not a connection, which tasks cannot share")
     if callable(url):

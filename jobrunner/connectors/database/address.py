@@ -18,6 +18,7 @@ Kind = Literal["postgresql", "sqlite"]
 EXTRAS: dict[Kind, Extra] = {"postgresql": Extra("postgresql", ("psycopg",)), "sqlite": Extra("sqlite", ("sqlite3",))}
 
 _URL_FORMS = "postgresql://USER@HOST:PORT/DATABASE, sqlite:///relative/path or sqlite:////absolute/path"
+_WITH_SQLALCHEMY = "a function that connects, such as lambda: sqlalchemy.create_engine(url).raw_connection()"
 # The second alternative matches a password with an unescaped slash. The lookahead excludes port numbers.
 _USER_PASSWORD = re.compile(r"[^/]*:[^/]*@|[^/@\[]*:(?!\d*[/?,])[^@]*@")
 _SECRET_PARAMETER = re.compile(r"[?&]\s*\w*(?:password|passwd|pwd|secret|_key)\s*=", re.IGNORECASE)
@@ -60,10 +61,12 @@ def parse_address(text: object) -> DatabaseAddress:
 
     match = DATABASE_URL.fullmatch(text)
     if match is None:
-        problem = "the given text is not a URL"
         if scheme := re.match(r"[\w+:]+://", text):
-            problem = f"a URL that starts with {scheme[0]} is not supported"
-        raise SpecError(f"database: {problem}; use {_URL_FORMS}")
+            raise SpecError(
+                f"database: a URL that starts with {scheme[0]} is not supported; use {_URL_FORMS}. To read another "
+                f"database, pass {_WITH_SQLALCHEMY}"
+            )
+        raise SpecError(f"database: the given text is not a URL; use {_URL_FORMS}")
 
     rest = match["rest"]
     if _USER_PASSWORD.match(rest) or _SECRET_PARAMETER.search(unquote(rest)):
@@ -75,6 +78,18 @@ def parse_address(text: object) -> DatabaseAddress:
     if match["scheme"].lower() == "sqlite":
         return _sqlite_address(rest)
     return DatabaseAddress("postgresql", f"postgresql://{rest}")
+
+
+def packages_of(value: object) -> set[str]:
+    """Return the packages that define the class of a value and its bases. A native `_duckdb` counts as `duckdb`."""
+    return {cls.__module__.partition(".")[0].lstrip("_") for cls in type(value).__mro__}
+
+
+def refuse_sqlalchemy(value: object) -> None:
+    """Raise SpecError for an engine, connection or session of SQLAlchemy, or for one of their methods."""
+    owner = getattr(value, "__self__", value)
+    if "sqlalchemy" in packages_of(owner):
+        raise SpecError(f"read_database() cannot use SQLAlchemy's {type(owner).__name__}; pass {_WITH_SQLALCHEMY}")
 
 
 def _sqlite_address(rest: str) -> DatabaseAddress:

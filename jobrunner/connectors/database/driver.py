@@ -5,16 +5,18 @@ so names go into standard SQL as the user has written them, and neither columns 
 """
 
 import importlib
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 import pyarrow as pa
 
+from jobrunner.connectors.database.address import packages_of, refuse_sqlalchemy
 from jobrunner.connectors.database.format import check_sql_options
 from jobrunner.connectors.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
 from jobrunner.data.columns.conversion import conform_batch
@@ -31,9 +33,14 @@ from jobrunner.support.spec.plan_values import InputFile
 _FIRST_BATCH_ROWS = 16
 _BATCH_ROWS_MAX = 8_192
 _MESSAGE_CHARS_MAX = 400
-_NUMERIC = pa.decimal128(38, 9)
 _EPOCH = datetime(1970, 1, 1)
 _SECOND = timedelta(seconds=1)
+
+# The databases whose ADBC drivers change values, and the URLs that read them exactly.
+_URLS_INSTEAD_OF_ADBC = {"SQLite": "sqlite:///shop.db", "PostgreSQL": "postgresql://USER@HOST/DATABASE"}
+
+# In Arrow, DuckDB wraps the first around, drops the offset of the second, and gives its internal bytes for the others.
+_CHANGED_BY_DUCKDB = re.compile(r"\b(UHUGEINT|TIME WITH TIME ZONE|BIT|BIGNUM|VARINT)(?=$|[\[,)])")
 
 DriverRow = Sequence[object] | Mapping[str, object]
 
@@ -41,9 +48,7 @@ DriverRow = Sequence[object] | Mapping[str, object]
 class DriverCursor(Protocol):
     @property
     def description(self) -> Sequence[Sequence[object]] | None: ...
-    def execute(self, statement: str, /) -> object: ...
     def fetchmany(self, size: int, /) -> Sequence[DriverRow]: ...
-    def close(self) -> object: ...
 
 
 class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
@@ -72,7 +77,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
             if problem := self._column_problem(cursor):
                 raise SpecError(f"input: {problem}")
             if self.schema is None and (reader := _arrow_reader(cursor)) is not None:
-                return pa.schema(map(_with_decimals, reader.schema))
+                return reader.schema.remove_metadata()
         return self.schema
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
@@ -113,8 +118,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         # A database may ignore the ORDER BY of a subquery.
         statement = self.query.rstrip("; \t\r\n")
         if selected == "*" and condition == ALWAYS:
-            # ADBC strips the statement and wraps it, so a trailing comment must be ended by more than a line break.
-            return f"{statement}\n/* jobrunner */"
+            return statement
         # The line break ends any trailing comment. Oracle allows no AS before the alias.
         return f"SELECT {selected} FROM ({statement}\n) jobrunner_source WHERE {condition}"
 
@@ -163,8 +167,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
     def _executed(self, statement: str, *, error_class: type[JobrunnerError]) -> Iterator[DriverCursor]:
         """Run a statement on a new connection. Driver errors, also those of the `with` block, become `error_class`."""
         try:
-            with _streaming_cursor(self.connect()) as cursor:
-                cursor.execute(statement)
+            with _opened(self.connect) as connection, _streamed(connection, statement) as cursor:
                 yield cursor
         except (JobrunnerError, MemoryError):
             raise
@@ -186,21 +189,40 @@ class _DriverSource(QuerySource):
 
 
 @contextmanager
-def _streaming_cursor(connection: object) -> Iterator[DriverCursor]:
-    """Yield a cursor that does not load the whole result into memory, as some drivers' do. Close the connection."""
+def _opened(connect: Callable[[], object]) -> Iterator[object]:
+    """Yield the driver's own connection, and close it. Raises SpecError for one that is known to change values."""
+    connection = returned = connect()
+    if hasattr(returned, "driver_connection") and hasattr(returned, "detach"):
+        # SQLAlchemy's pool must not get back a connection with unread rows, or share one with a fork.
+        connection = returned.driver_connection
+        returned.detach()
+    else:
+        refuse_sqlalchemy(returned)
+
     if not (hasattr(connection, "cursor") and hasattr(connection, "close")):
         found = type(connection).__name__
         raise SpecError(f"read_database(): the function must return a DB-API or ADBC connection, not {found}")
 
-    with ExitStack() as stack:
-        stack.callback(_close_quietly, connection.close)
-        if hasattr(connection, "adbc_get_info") and connection.adbc_get_info().get("vendor_name") == "SQLite":
-            raise SpecError(
-                "ADBC's driver for SQLite guesses types, and may round values; use a URL such as sqlite:///shop.db"
-            )
+    try:
+        vendor = connection.adbc_get_info().get("vendor_name") if hasattr(connection, "adbc_get_info") else None
+        if vendor in _URLS_INSTEAD_OF_ADBC:
+            url = _URLS_INSTEAD_OF_ADBC[vendor]
+            raise SpecError(f"ADBC's driver for {vendor} changes some values without an error; use a URL such as {url}")
+        yield connection
+    finally:
+        _close_quietly(connection.close)
 
-        driver, _, _ = type(connection).__module__.partition(".")
-        if driver == "pymysql":
+
+@contextmanager
+def _streamed(connection: Any, statement: str) -> Iterator[DriverCursor]:
+    """Run a statement, if possible without loading its whole result into memory, as some drivers' cursors do."""
+    packages = packages_of(connection)
+    if "duckdb" in packages:
+        yield _duckdb_result(connection, statement)
+        return
+
+    with ExitStack() as stack:
+        if "pymysql" in packages:
             cursor = connection.cursor(importlib.import_module("pymysql.cursors").SSCursor)
             stack.callback(_abandon_result, cursor)
             # By default, the server hangs up if the user's functions take a minute for the rows in the socket.
@@ -208,10 +230,37 @@ def _streaming_cursor(connection: object) -> Iterator[DriverCursor]:
                 cursor.execute("SET SESSION net_write_timeout = 86400")
         else:
             # psycopg keeps the rows of a named cursor on the server. Such a cursor needs a transaction.
-            is_named = driver == "psycopg" and not getattr(connection, "autocommit", False)
+            is_named = "psycopg" in packages and not connection.autocommit
             cursor = connection.cursor("jobrunner") if is_named else connection.cursor()
             stack.callback(_close_quietly, cursor.close)
+
+        if "psycopg2" in packages:
+            _read_bytea_as_bytes(cursor)
+        cursor.execute(statement)
         yield cursor
+
+
+def _duckdb_result(connection: Any, statement: str) -> DriverCursor:
+    # A cursor would be a new session, without the schema, time zone and variables that the user has set.
+    relation: DriverCursor = connection.sql(statement)
+    for name, data_type, *_ in relation.description or ():
+        if changed := _CHANGED_BY_DUCKDB.search(str(data_type)):
+            problem = f"DuckDB changes values of the type {changed[0]} when it converts them to Arrow"
+            raise SpecError(f"column {name!r}: {problem}; cast it to VARCHAR in query=")
+    return relation
+
+
+def _read_bytea_as_bytes(cursor: object) -> None:
+    """Keep psycopg2 from returning memoryviews, which can be neither pickled nor sorted."""
+    extensions = importlib.import_module("psycopg2.extensions")
+    as_view = importlib.import_module("psycopg2").BINARY
+
+    def as_bytes(text: str | None, cursor: object) -> bytes | None:
+        return None if text is None else bytes(as_view(text, cursor))
+
+    scalar = extensions.new_type(as_view.values, "BYTEA", as_bytes)
+    extensions.register_type(scalar, cursor)
+    extensions.register_type(extensions.new_array_type(extensions.BINARYARRAY.values, "BYTEA[]", scalar), cursor)
 
 
 def _abandon_result(cursor: object) -> None:
@@ -232,17 +281,11 @@ def _column_names(cursor: DriverCursor) -> list[str]:
 
 def _arrow_reader(cursor: DriverCursor) -> pa.RecordBatchReader | None:
     """Return the rows as a stream of Arrow batches, if the cursor offers DuckDB's or ADBC's method for that."""
-    for method in ("to_arrow_reader", "fetch_record_batch"):
-        if hasattr(cursor, method):
-            return getattr(cursor, method)()
+    if hasattr(cursor, "to_arrow_reader"):
+        return cursor.to_arrow_reader(_BATCH_ROWS_MAX)
+    if hasattr(cursor, "fetch_record_batch"):
+        return cursor.fetch_record_batch()
     return None
-
-
-def _with_decimals(field: pa.Field) -> pa.Field:
-    """ADBC returns PostgreSQL's numeric as text without a scale, which would sort 10 before 9."""
-    if getattr(field.type, "type_name", "") == "numeric":
-        return pa.field(field.name, _NUMERIC)
-    return field
 
 
 def _row_batches(cursor: DriverCursor) -> Iterator[list[dict[str, object]]]:

@@ -202,7 +202,7 @@ def range_conditions(column: str, bounds: ColumnRange | None, count: int) -> lis
     """Return up to `count` SQL conditions on a column, such that every row matches exactly one.
 
     The first and last ranges are unbounded, so they also cover infinities and values that are added later. The last
-    range includes nulls and NaN, which PostgreSQL sorts after all numbers.
+    range includes nulls and NaN, whether a database sorts it after all numbers or finds every comparison false.
     """
     if count <= 1 or bounds is None or bounds.low >= bounds.high:
         return [ALWAYS]
@@ -210,7 +210,8 @@ def range_conditions(column: str, bounds: ColumnRange | None, count: int) -> lis
     boundaries = [bounds.to_sql(f"{boundary:f}") for boundary in _boundaries(bounds, count)]
     operand = bounds.operand
     inner_ranges = [f"{operand} > {low} AND {operand} <= {high}" for low, high in pairwise(boundaries)]
-    return [f"{operand} <= {boundaries[0]}", *inner_ranges, f"{operand} > {boundaries[-1]} OR {column} IS NULL"]
+    last_range = f"NOT ({operand} <= {boundaries[-1]}) OR {column} IS NULL"
+    return [f"{operand} <= {boundaries[0]}", *inner_ranges, last_range]
 
 
 def schema_of(columns: Sequence[SourceColumn]) -> pa.Schema:

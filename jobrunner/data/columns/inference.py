@@ -215,6 +215,9 @@ def plain_value(value: Any) -> Any:
         if isinstance(value, kind):
             return to_plain(value)
 
+    if isinstance(value, memoryview) and value.format in ("B", "c") and value.ndim == 1:
+        return value.tobytes()
+
     # A list would lose the labels of a pandas.Series.
     if hasattr(value, "to_dict") and hasattr(value, "tolist"):
         raise ColumnTypeError(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")

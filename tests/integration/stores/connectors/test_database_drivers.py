@@ -1,4 +1,4 @@
-"""`read_database` with a function that connects: MariaDB through PyMySQL, and PostgreSQL through ADBC and psycopg."""
+"""`read_database` with a function that connects to MariaDB, PostgreSQL and DuckDB, also through ADBC."""
 
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -12,12 +12,17 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
+from jobrunner.connectors.database.source import ColumnRange, range_conditions
 from tests.support.stores.mariadb import mariadb
 from tests.support.stores.postgres import postgres
 
 pymysql = pytest.importorskip("pymysql")
 psycopg = pytest.importorskip("psycopg")
-adbc = pytest.importorskip("adbc_driver_postgresql.dbapi")
+psycopg2 = pytest.importorskip("psycopg2")
+duckdb = pytest.importorskip("duckdb")
+sqlalchemy = pytest.importorskip("sqlalchemy")
+adbc = pytest.importorskip("adbc_driver_duckdb.dbapi")
+adbc_postgresql = pytest.importorskip("adbc_driver_postgresql.dbapi")
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
 ROWS = [
@@ -32,6 +37,10 @@ ROWS = [
 NULL_ROW = dict.fromkeys(ROWS[0])
 
 
+def raw_connection(url: str) -> object:
+    return sqlalchemy.create_engine(url).raw_connection()
+
+
 def execute(connect: Callable, *statements: str) -> None:
     with closing(connect()) as connection, closing(connection.cursor()) as cursor:
         for statement in statements:
@@ -40,15 +49,20 @@ def execute(connect: Callable, *statements: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def drivers() -> Iterator[dict[str, Callable]]:
+def drivers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Callable]]:
+    file = str(tmp_path_factory.mktemp("duckdb") / "shop.duckdb")
     with mariadb() as socket, postgres() as server:
         drivers = {
             "pymysql": partial(pymysql.connect, unix_socket=socket, database="test"),
-            "adbc": partial(adbc.connect, server.url),
+            "adbc": partial(adbc.connect, file),
+            "duckdb": partial(duckdb.connect, file),
+            "adbc-postgresql": partial(adbc_postgresql.connect, server.url),
+            "psycopg2": partial(psycopg2.connect, server.url),
+            "sqlalchemy": partial(raw_connection, f"mysql+pymysql:///test?unix_socket={socket}"),
             "psycopg": partial(psycopg.connect, server.url, row_factory=psycopg.rows.dict_row),
         }
         values = ", ".join(str(tuple(map(str, row.values()))) for row in ROWS)
-        for name in ("pymysql", "psycopg"):
+        for name in ("pymysql", "psycopg", "duckdb"):
             execute(
                 drivers[name],
                 "CREATE TABLE orders (id BIGINT, ratio DOUBLE PRECISION, sold DATE, seen TIMESTAMP NULL)",
@@ -57,7 +71,7 @@ def drivers() -> Iterator[dict[str, Callable]]:
         yield drivers
 
 
-@pytest.fixture(params=["pymysql", "adbc", "psycopg"])
+@pytest.fixture(params=["pymysql", "adbc", "psycopg", "duckdb"])
 def connect(request: pytest.FixtureRequest, drivers: dict[str, Callable]) -> Callable:
     return drivers[request.param]
 
@@ -77,8 +91,9 @@ def test_query_keeps_its_order_and_may_be_empty(connect: Callable) -> None:
     assert none.count(inline=True) == 0
 
 
-def test_take_does_not_read_the_remaining_rows(drivers: dict[str, Callable]) -> None:
-    endless = jr.read_database(drivers["pymysql"], "seq_1_to_100000000000")
+@pytest.mark.parametrize("driver", ["pymysql", "sqlalchemy"])
+def test_take_does_not_read_the_remaining_rows(driver: str, drivers: dict[str, Callable]) -> None:
+    endless = jr.read_database(drivers[driver], "seq_1_to_100000000000")
     assert endless.take(2, inline=True) == [{"seq": 1}, {"seq": 2}]
 
 
@@ -102,13 +117,6 @@ def test_decimals_stay_exact(connect: Callable) -> None:
     assert totals.collect(inline=True) == [{"total": Decimal("12345678901234567.89")}]
 
 
-def test_numeric_of_adbc_is_an_exact_number(drivers: dict[str, Callable]) -> None:
-    numbers = jr.read_database(drivers["adbc"], query="SELECT 10.5 AS n UNION ALL SELECT 9")
-    assert numbers.sort("n").collect(inline=True) == [{"n": 9}, {"n": Decimal("10.5")}]
-    with pytest.raises(jr.TaskError, match="decimal"):
-        jr.read_database(drivers["adbc"], query="SELECT 0.0000000001 AS n").collect(inline=True)
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -125,12 +133,12 @@ def test_wrong_statement_gives_one_line(connect: Callable, options: dict, messag
     assert "\n" not in raised.value.message
 
 
-@pytest.mark.parametrize("driver", ["pymysql", "adbc"])
+@pytest.mark.parametrize("driver", ["pymysql", "psycopg"])
 def test_connection_lost_between_batches_repeats_the_task(driver: str, drivers: dict, tmp_path: Path) -> None:
     """The task would not fail if the driver had fetched all rows before the first was processed."""
     connect = drivers[driver]
     session, numbers, kill = ("CONNECTION_ID()", "seq_1_to_60000", "KILL {}")
-    if driver == "adbc":
+    if driver == "psycopg":
         session, numbers, kill = (
             "pg_backend_pid()",
             "generate_series(1, 60000) seq",
@@ -159,3 +167,46 @@ def test_misuse_is_refused_with_advice() -> None:
         jr.read_database(lambda: "mysql://db/shop", "orders").count(inline=True)
     with pytest.raises(jr.SpecError, match="schema= needs a function"):
         jr.read_database("sqlite:///shop.db", "orders", schema={"id": int})
+
+
+def test_adbc_for_postgresql_is_refused_in_favor_of_the_url(drivers: dict[str, Callable]) -> None:
+    with pytest.raises(jr.SpecError, match="use a URL such as postgresql://"):
+        jr.read_database(drivers["adbc-postgresql"], "orders").count(inline=True)
+
+
+def test_duckdb_keeps_the_session_that_the_function_has_set_up() -> None:
+    def connect() -> object:
+        tables = "CREATE SCHEMA live; CREATE TABLE t AS SELECT 1 AS n; CREATE TABLE live.t AS SELECT 2 AS n"
+        return duckdb.connect().execute(f"{tables}; USE live; SET VARIABLE step = 10")
+
+    rows = jr.read_database(connect, query="SELECT n + getvariable('step') AS n FROM t", partition_on="n")
+    assert rows.collect(inline=True) == [{"n": 12}]
+
+
+@pytest.mark.parametrize("value", ["1::UHUGEINT", "[TIMETZ '12:00:00+02']", "{'a': '101'::BIT}"])
+def test_types_that_duckdb_would_change_are_refused(value: str) -> None:
+    with pytest.raises(jr.SpecError, match="column 'x': DuckDB changes"):
+        jr.read_database(duckdb.connect, query=f"SELECT {value} AS x").collect(inline=True)
+
+
+def test_bytes_of_psycopg2_stay_bytes(drivers: dict[str, Callable], tmp_path: Path) -> None:
+    rows = jr.read_database(drivers["psycopg2"], query="SELECT 'PDF'::bytea AS one, ARRAY[''::bytea, NULL] AS many")
+    assert rows.sort("one").collect(inline=True) == [{"one": b"PDF", "many": [b"", None]}]
+
+    rows.map(lambda row: {"view": memoryview(row["one"])}).write_parquet(tmp_path / "out", inline=True)
+    assert list(jr.open_output(tmp_path / "out")) == [{"view": b"PDF"}]
+
+
+def test_last_range_has_nan_although_every_comparison_with_it_is_false() -> None:
+    conditions = range_conditions("x", ColumnRange("x", Decimal(0), Decimal(9), str, is_integral=False), 3)
+    in_python = [condition.lower().replace("null", "None") for condition in conditions]
+    assert [eval(condition, {"x": float("nan")}) for condition in in_python] == [False, False, True]
+
+
+def test_spellings_of_sqlalchemy_get_the_one_that_works() -> None:
+    engine = sqlalchemy.create_engine("sqlite://")
+    with engine.connect() as connection:
+        objects = [engine, engine.connect, engine.raw_connection, engine.url, connection, "mysql+pymysql://db/shop"]
+        for spelling in [*objects, lambda: engine, lambda: connection]:
+            with pytest.raises(jr.SpecError, match=r"create_engine\(url\)\.raw_connection\(\)"):
+                jr.read_database(spelling, "orders").count(inline=True)
