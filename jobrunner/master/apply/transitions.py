@@ -1,18 +1,20 @@
-"""Task and job transitions: assigning attempts, applying their results, and committing a job.
+"""How exactly one attempt wins each partition, although several may run and report in any order.
 
-- A result is accepted whenever it arrives and from any reporter, if its attempt was assigned and its task is not done.
-- A failed attempt is retried, or fails its job (see retries.py).
-- Map output can be lost and recomputed (see lost_output.py). An output partition is sealed by the first attempt
-  whose result is accepted, and keeps that attempt as its winner.
+    assign ─► attempts stage their own files ─► end_attempt ─► _seal ─► every partition has a winner ─► commit
 
-This module also unifies the schemas of output tables and limits the size of a job's counters.
+1. `assign` gives each attempt a new fencing token. A task gets further attempts if it is slow or its worker is silent.
+2. Reports pass through the log, so all masters see them in one order. A result counts whenever it arrives and whoever
+   reports it, if its attempt was assigned and has read the current input.
+3. `_seal` records the first such result in the lock table (`master/locks/table.py`). Every later attempt is told that
+   it has lost, and deletes its files. A repeated report gets the same verdict.
+4. `commit` fixes the winners, whose files a worker then publishes.
+
+Map output has no lasting winner, since it is lost with its worker: see lost_output.py. retries.py handles failures.
 """
 
-import json
-from collections.abc import Sequence
-
 from jobrunner.master.apply import access, lost_output, retries
-from jobrunner.master.apply.map_locality import count_locality
+from jobrunner.master.apply.accounting import add_to_tally, check_tally, record_run_statistics
+from jobrunner.master.apply.output_schemas import reopen_narrow_parts, widen_schema
 from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
@@ -25,12 +27,10 @@ from jobrunner.master.state.tasks import (
     StageRecord,
     TaskEvent,
     TaskState,
-    estimate_start_ms,
 )
 from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import EdgeKind, JobError
-from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
+from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
     CommitOutcome,
@@ -40,130 +40,8 @@ from jobrunner.protocol.worker import (
     OutputResult,
     Verdict,
 )
-from jobrunner.support.encoding import big_integers
-from jobrunner.support.ids import AttemptId, SessionId, StageName, TaskId
-from jobrunner.support.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
+from jobrunner.support.ids import AttemptId, SessionId
 from jobrunner.support.spec.notes import add_traffic
-
-# --- schema unification -----------------------------------------------------------------------------------------------
-# A table is an output file with a schema. Tasks write an output's tables independently, but all must share one schema.
-#
-#     seal a table ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_tables ─► rerun those tasks ─► commit
-#
-# An attempt starts with the schema of the tables sealed so far. A table is "narrow" if it had no rows, only None, fewer
-# fields or narrower numeric types, and was sealed before a wider one. Only narrow tables are rewritten. Schemas only
-# widen, so the rewriting ends. Nothing is published before that.
-
-
-def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
-    """Widen the schemas of the job's outputs for an attempt's tables. Return an error message if none fits, else ""."""
-    for file in item.files:
-        output = _output_of(stage, file)
-        schema = job.schemas.get(output, "")
-        if file.schema and file.schema != schema:
-            merged = merge_schemas(schema, file.schema)
-            if merged is None:
-                return _describe_mismatch(schema, file)
-            # Earlier files may lack a schema.
-            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)
-            job.schemas[output] = merged
-    return ""
-
-
-def _output_of(stage: StageRecord, file: OutputFile) -> str:
-    """Return the output whose schema a file shares. Any final stage can write rows to a named output."""
-    if is_row_schema(file.schema):
-        return file.output
-    return stage.spec.output
-
-
-def _describe_mismatch(schema: str, file: OutputFile) -> str:
-    if is_row_schema(schema) and is_row_schema(file.schema) and is_schema(schema) and is_schema(file.schema):
-        conflict = describe_conflict(json.loads(schema), json.loads(file.schema))
-        return f"output {file.output}: {conflict} in different tasks; a column must have one type"
-    return (
-        f"{file.file} has keys and values of types {file.schema}, other parts {schema}: a column has one type; "
-        "emit values of one type, or use output_format = jsonl"
-    )
-
-
-def _is_narrow(job: JobRecord, stage: StageRecord, files: Sequence[OutputFile]) -> bool:
-    """Return whether an attempt wrote a table whose schema differs from its output's, or pairs instead of rows."""
-    if any(file.schema not in ("", job.schemas.get(_output_of(stage, file), "")) for file in files):
-        return True
-    stage_files = [file for file in files if file.output == stage.spec.output]
-    has_pairs = any(file.records for file in stage_files) and not any(file.schema for file in stage_files)
-    return has_pairs and is_row_schema(job.schema_of(stage))
-
-
-def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[StageRecord, list[int]]]:
-    """Reopen the sealed partitions whose schema differs from the job's, and return them by stage.
-
-    All partitions must be sealed.
-    """
-    if not job.has_mixed_schemas:
-        return []
-
-    job.has_mixed_schemas = False
-    # Every task is already in the job's counters, so the reruns must not count twice.
-    job.is_counted = True
-
-    id = job.submit.job
-    reopened = []
-    for stage in job.final_stages():
-        winners = state.locks.winners[id, stage.spec.name]
-        schema = job.schema_of(stage)
-        narrow = {task: winner.attempt for task, winner in winners.items() if _is_narrow(job, stage, winner.files)}
-        if not narrow:
-            # The narrow tables belong to another final stage.
-            continue
-
-        for partition in narrow:
-            job.add_written(winners[partition].files, -1)  # Subtracts these files from the job's totals.
-        state.locks.unseal(id, stage.spec.name, narrow)
-        for partition, attempt in narrow.items():
-            # A late duplicate report must not win.
-            stage.revoke(partition, attempt, state.locks.next_token())
-            stage.transition(partition, TaskEvent.OUTPUT_LOST)
-
-        cause = f"{len(narrow)} of {stage.spec.tasks} parts had a schema other than {schema}"
-        job.add_event(state.at_ms, "rewritten", cause=cause)
-        reopened.append((stage, list(narrow)))
-
-    job.version += 1
-    return reopened
-
-
-# --- counter limit ----------------------------------------------------------------------------------------------------
-
-# The job status and the first page of winners both include all counters, and each must fit in one message.
-COUNTER_BYTES_MAX = 500_000
-
-
-def counters_error(tally: JobTally) -> str:
-    """Return an error message if the counters and notes exceed the size limit, otherwise ""."""
-    # The ledger holds the counts of each task.
-    size = len(big_integers.encode(tally.without_ledger()))
-    if size <= COUNTER_BYTES_MAX:
-        return ""
-    last = next(reversed(tally.counters), "")
-    return (
-        f"the job's {len(tally.counters)} counters take {size} bytes, but the limit is {COUNTER_BYTES_MAX} bytes (the "
-        f"last counter is {last[:200]!r}); to count by values of the data, emit them as keys"
-    )
-
-
-# --- transitions -----------------------------------------------------------------------------------------------------
-
-_COMMIT_EVENTS = {
-    (TaskKind.SETUP, CommitOutcome.DONE): JobEvent.SET_UP,
-    (TaskKind.SETUP, CommitOutcome.REFUSED): JobEvent.SET_UP_REFUSED,
-    (TaskKind.PUBLISH, CommitOutcome.DONE): JobEvent.PUBLISHED,
-    (TaskKind.PUBLISH, CommitOutcome.REFUSED): JobEvent.PUBLISH_REFUSED,
-    (TaskKind.RETRACT, CommitOutcome.WITHDRAWN): JobEvent.WITHDRAWN,
-    (TaskKind.RETRACT, CommitOutcome.PUBLISHED): JobEvent.PUBLISHED_AFTER_ALL,
-    (TaskKind.CLEANUP, CommitOutcome.DONE): JobEvent.CLEANED_UP,
-}
 
 
 def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Placement, *, cause: str = "") -> bool:
@@ -192,31 +70,6 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
 
     job.workers_used[session] = None
     job.add_attempt_event(attempt, state.at_ms, "assigned", worker=state.describe_worker(session), cause=cause)
-    job.version += 1
-    return True
-
-
-def commit(state: MasterState, job: JobRecord) -> bool:
-    """Commit the job if all partitions are sealed and it holds its external lock, if any.
-
-    After that, the job can be killed only while it does not hold the lock. Return False if the job was not committed.
-    """
-    if job.phase == JobPhase.QUEUED:
-        return False
-    if job.phase == JobPhase.RUNNING:
-        if not job.may_commit:
-            return False
-        if reopened := reopen_narrow_tables(state, job):
-            for stage, partitions in reopened:
-                lost_output.rerun_inputs(state, job, stage, partitions)
-            return False
-    if not job.transition(JobEvent.COMMIT):
-        return False
-    job.add_event(state.at_ms, job.state, cause="every partition is sealed")
-    for stage in job.stages.values():
-        # Map reruns for a partition that has since been sealed.
-        for running in stage.attempts():
-            state.drop_attempt(running, EndCause.SUPERSEDED, "every partition is sealed")
     job.version += 1
     return True
 
@@ -253,7 +106,7 @@ def _was_assigned(stage: StageRecord, item: Ended | BlockOffer) -> bool:
     return stage.was_assigned(item.attempt.partition, item.attempt.attempt, item.token)
 
 
-# --- final output ----------------------------------------------------------------------------------------------------
+# --- the winner of a partition ------------------------------------------------------------------------------------------
 
 
 def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: OutputResult) -> Verdict:
@@ -299,49 +152,35 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     bytes_before = job.written.bytes
     job.add_written(item.files)
     written_bytes = job.written.bytes - bytes_before
-    _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=written_bytes)
-    _add_to_tally(state, job, stage, reporter, item, is_rerun=job.is_counted)
-    _check_tally(state, job, stage, item)
+    record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=written_bytes)
+    add_to_tally(state, job, stage, reporter, item, is_rerun=job.is_counted)
+    check_tally(state, job, stage, item)
     return Verdict.WON
 
 
-def _add_to_tally(
-    state: MasterState,
-    job: JobRecord,
-    stage: StageRecord,
-    worker: SessionId,
-    item: MapResult | BlockOffer | OutputResult,
-    *,
-    is_rerun: bool,
-) -> None:
-    has_grown = job.tally.add(item, is_rerun=is_rerun)
-    if has_grown and (error_text := counters_error(job.tally)):
-        state.fail_job(job, JobError("counters", error_text, str(item.attempt.task)))
-    if stage.spec.locations and not is_rerun:
-        count_locality(state, job, stage, item.attempt.partition, worker)
+def commit(state: MasterState, job: JobRecord) -> bool:
+    """Commit the job if all partitions are sealed and it holds its external lock, if any.
 
-
-def _check_tally(
-    state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
-) -> None:
-    """Fail the job for too many bad records, or for an error that spans tasks, such as a field that no record has."""
-    if error_text := job.tally.bad_records_error(job.submit.bad_records_max):
-        state.fail_job(job, JobError("bad_records", error_text, str(item.attempt.task)))
-    if not stage.complete:
-        return
-    parents = {str(name): [edge.source for edge in other.spec.edges] for name, other in job.stages.items()}
-    complete = {str(name) for name, other in job.stages.items() if other.complete}
-    # Treat all stages as complete, even those with lost output that is no longer needed.
-    if job.all_sealed():
-        complete = set(parents)
-    if error_text := job.tally.failed_calls_error(parents, complete, job.submit):
-        state.fail_job(job, JobError("bad_records", error_text))
-    elif confirmed_error := job.tally.confirmed_error(parents, complete):
-        name, message = confirmed_error
-        task = TaskId(job.submit.job, StageName(name), 0)
-        state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
-    elif job.all_sealed() and (error_text := job.tally.min_rows_error(job.submit.min_rows)):
-        state.fail_job(job, JobError(EndCause.FATAL, error_text))
+    After that, the job can be killed only while it does not hold the lock. Return False if the job was not committed.
+    """
+    if job.phase == JobPhase.QUEUED:
+        return False
+    if job.phase == JobPhase.RUNNING:
+        if not job.may_commit:
+            return False
+        if reopened := reopen_narrow_parts(state, job):
+            for stage, partitions in reopened:
+                lost_output.rerun_inputs(state, job, stage, partitions)
+            return False
+    if not job.transition(JobEvent.COMMIT):
+        return False
+    job.add_event(state.at_ms, job.state, cause="every partition is sealed")
+    for stage in job.stages.values():
+        # Map reruns for a partition that has since been sealed.
+        for running in stage.attempts():
+            state.drop_attempt(running, EndCause.SUPERSEDED, "every partition is sealed")
+    job.version += 1
+    return True
 
 
 def _input_is_current(job: JobRecord, stage: StageRecord, item: OutputResult | MapResult | BlockOffer) -> bool:
@@ -413,17 +252,17 @@ def _record_output(
     is_counted = stage.owner[partition] > 0
     running = _finish(state, job, stage, item)
     if isinstance(item, MapResult):
-        _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=item.bytes)
+        record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=item.bytes)
     stage.record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
     job.workers_used[owner] = None
 
-    _add_to_tally(state, job, stage, owner, item, is_rerun=is_counted)
+    add_to_tally(state, job, stage, owner, item, is_rerun=is_counted)
     if not is_counted and item.weights is not None and _is_partitioned(job, stage):
         stage.sizes = stage.sizes or PartitionSizes()
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
-    _check_tally(state, job, stage, item)
+    check_tally(state, job, stage, item)
 
     if stage.was_complete and not job.ended:
         # Every task has produced output, so it can be divided among the reducers.
@@ -439,6 +278,17 @@ def _is_partitioned(job: JobRecord, stage: StageRecord) -> bool:
 
 
 # --- commit tasks ----------------------------------------------------------------------------------------------------
+
+
+_COMMIT_EVENTS = {
+    (TaskKind.SETUP, CommitOutcome.DONE): JobEvent.SET_UP,
+    (TaskKind.SETUP, CommitOutcome.REFUSED): JobEvent.SET_UP_REFUSED,
+    (TaskKind.PUBLISH, CommitOutcome.DONE): JobEvent.PUBLISHED,
+    (TaskKind.PUBLISH, CommitOutcome.REFUSED): JobEvent.PUBLISH_REFUSED,
+    (TaskKind.RETRACT, CommitOutcome.WITHDRAWN): JobEvent.WITHDRAWN,
+    (TaskKind.RETRACT, CommitOutcome.PUBLISHED): JobEvent.PUBLISHED_AFTER_ALL,
+    (TaskKind.CLEANUP, CommitOutcome.DONE): JobEvent.CLEANED_UP,
+}
 
 
 def _end_commit_task(
@@ -459,7 +309,7 @@ def _end_commit_task(
         return Verdict.GONE
 
     running = _finish(state, job, stage, item)
-    _record_run_statistics(state, job, stage, running, item)
+    record_run_statistics(state, job, stage, running, item)
     # `stage.owner` is an unsigned array.
     owner = SessionId(max(0, reporter))
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
@@ -512,25 +362,6 @@ def _finish(
     job.add_attempt_event(item.attempt, state.at_ms, "done")
     job.version += 1
     return finished
-
-
-def _record_run_statistics(
-    state: MasterState,
-    job: JobRecord,
-    stage: StageRecord,
-    running: AssignedAttempt | None,
-    item: MapResult | OutputResult | CommitTaskResult,
-    *,
-    read: int = 0,
-    written: int = 0,
-) -> None:
-    """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
-    partition = item.attempt.partition
-    began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=item.ran_ms) - job.submitted_ms
-    if running is not None and running.token != stage.last_token[partition]:
-        # A later attempt started elsewhere.
-        stage.record_start(partition, began_ms, state.sessions.live[running.session].name)
-    stage.record_run(partition, began_ms, item.ran_ms, read, written)
 
 
 def _end_if_running(

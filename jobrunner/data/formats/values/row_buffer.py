@@ -13,7 +13,7 @@ After a shuffle, every task may have a few rows for every partition. Instead of 
 them (`RowBuffer.regrouped`), and another task collects and writes all rows of a partition.
 
 The initial schema is that of the parts that other tasks have completed. Once all parts are complete, the masters
-rerun the tasks whose schema is narrower than the job's (`jobrunner.master.apply.transitions`).
+rerun the tasks whose schema is narrower than the job's (`jobrunner.master.apply.output_schemas`).
 """
 
 import json
