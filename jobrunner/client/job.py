@@ -311,7 +311,7 @@ class Job(JobDefinition):
             Unknown: The job may or may not have been accepted. With `job_id`, a run is always safe to repeat.
         """
         # Workers import Job too, and do not need the client.
-        from jobrunner.client.launch.run import run_from_python
+        from jobrunner.client.launch.from_python import run_from_python
 
         options = with_defaults(RunOptions, options)
         return run_from_python(self._with_defaults(), options)

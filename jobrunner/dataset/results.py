@@ -116,7 +116,7 @@ def storage_of(options: LaunchOptions) -> StorageOptions:
     if options.get("cluster") is None:
         return StorageOptions(checked_settings(options.get("settings")).storage)
 
-    from jobrunner.client.launch.run import open_cluster
+    from jobrunner.client.launch.from_python import open_cluster
 
     with open_cluster(options) as client:
         return StorageOptions(client.settings.storage)
@@ -141,7 +141,7 @@ def _resolve_query(root: Node, options: CollectOptions, *, needs_result: bool = 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
     """Start an embedded cluster early, so that it imports its modules while this process plans the job."""
     # Lazy, because workers import this module too.
-    from jobrunner.client.launch.run import expecting_run
+    from jobrunner.client.launch.cluster_start import expecting_run
 
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
@@ -417,7 +417,7 @@ def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
 
 def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
     """Return a new output below `output.temporary_url` if workers may be on other machines, else no URL."""
-    from jobrunner.client.launch.run import open_cluster
+    from jobrunner.client.launch.from_python import open_cluster
 
     if options.get("cluster") is not None:
         from jobrunner.client.remote.client import remote_cluster
@@ -432,7 +432,7 @@ def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
 
 def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobResult:
     """Run a query in this process if it is small, and otherwise on an embedded cluster."""
-    from jobrunner.client.launch.run import run_query
+    from jobrunner.client.launch.from_python import run_query
 
     schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
     # The budget that is left for the sources without a schema.
@@ -448,7 +448,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
     # Lazy, because workers import this module too.
-    from jobrunner.client.launch.run import run_from_python
+    from jobrunner.client.launch.from_python import run_from_python
 
     return run_from_python(job, _run_options(job, options))
 

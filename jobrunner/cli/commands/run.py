@@ -28,7 +28,8 @@ from jobrunner.cli.output.display import UserOutput, make_display, print_result,
 from jobrunner.cli.output.formatting import job_summary_line, to_json
 from jobrunner.cli.output.stdio import print_outcome, unescaped_output
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
-from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
+from jobrunner.client.launch.request import Launch
+from jobrunner.client.launch.run import follow_on_cluster, run_job
 from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options

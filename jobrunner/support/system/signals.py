@@ -1,9 +1,11 @@
 """Temporary signal handlers, and signal names."""
 
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import FrameType
 
 # Signals that indicate a kill by an operator or the out-of-memory killer, rather than a crash.
 EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM})
@@ -28,3 +30,21 @@ def signal_name(number: int) -> str:
         return signal.Signals(number).name
     except ValueError:
         return f"signal {number}"
+
+
+@contextmanager
+def signals_as_interrupts() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the job stops with the command.
+
+    Signals that are already ignored, for example under `nohup`, stay ignored.
+    """
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        raise KeyboardInterrupt(f"interrupted by {signal.Signals(number).name}")
+
+    handled = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
+    try:
+        with signal_handler(interrupt, *handled):
+            yield
+    finally:
+        sys.stdout.flush()

@@ -28,7 +28,7 @@ _REQUEST_BYTES_MAX = 1 << 20
 _DESCRIPTORS_MAX = 64
 _MODULES = (
     "cli.app",
-    "client.launch.run",
+    "client.launch.from_python",
     "dataset.dataset",
     "protocol.rpc.http",
     "support.settings.validator",

@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.client.launch import run
+from jobrunner.client.launch import from_python, run
 from jobrunner.dataset import results
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, schemaless_bytes
 from jobrunner.engine.functions.context import IN_TASK
@@ -40,7 +40,8 @@ def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*arguments: object) -> None:
         raise ClusterStarted
 
-    monkeypatch.setattr(run, "_run_embedded", refuse)
+    for module in (run, from_python):
+        monkeypatch.setattr(module, "run_embedded", refuse)
     monkeypatch.setattr(results, "SMALL_BYTES_MAX", 100_000)
 
 

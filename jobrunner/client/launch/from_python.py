@@ -1,0 +1,133 @@
+"""The runs of a Python program: from its options to a `Launch`, and from the outcome to a `JobResult`."""
+
+import os
+import re
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+
+from jobrunner.client.launch.cluster_start import expecting_run, tasks_need_this_hash_seed
+from jobrunner.client.launch.progress import OnStatus, Outcome, RunStart
+from jobrunner.client.launch.progress_lines import PlainDisplay
+from jobrunner.client.launch.request import Launch
+from jobrunner.client.launch.run import run_embedded, run_job
+from jobrunner.data.storage.options import StorageOptions
+from jobrunner.protocol.host import default_slots
+from jobrunner.protocol.run_options import (
+    LaunchOptions,
+    RunOptions,
+    SubmitOptions,
+    resolve_options,
+    select_options,
+)
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.loader import checked_settings
+from jobrunner.support.system.imports import fast_imports
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.client import Client
+    from jobrunner.client.remote.handle import JobResult
+    from jobrunner.engine.graph.stages import JobDefinition
+    from jobrunner.support.spec.plan_values import PlannedInput
+
+_ADDRESS_LIST = re.compile(r"[^/]+:\d+")
+
+
+def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult":
+    """Run a job with options that already include the defaults of `configure`."""
+    from jobrunner.engine.graph.stages import graph_of
+
+    urls = [source.urls for source in graph_of(job).sources]
+    with expecting_run(run_options, urls=urls):
+        return _result(run_job(_python_launch(job, run_options), partial(_python_progress, run_options)))
+
+
+def run_query(
+    job: "JobDefinition", run_options: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
+) -> "JobResult":
+    """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
+    with fast_imports():
+        from jobrunner.client.launch.inline import run_small_query
+    from jobrunner.client.submission.preparation import prepare
+
+    launch = _python_launch(job, run_options)
+    options = resolve_options(LaunchOptions, launch.options)
+    settings = launch.load_settings()
+    request = msgspec.structs.replace(launch.load_job(), is_small=is_small)
+    slots = partial(default_slots, settings, slots=options["slots"])
+
+    storage = StorageOptions(settings.storage)
+    with storage.applied():
+        built = prepare(request, settings, slots=slots, one_host=True, in_place=True)
+        if built.plan.is_small_query:
+            return _result(Outcome(run_small_query(built, settings), storage=storage))
+
+    launch = msgspec.structs.replace(launch, load_job=lambda: request)
+    outcome = run_embedded(launch, options, partial(_python_progress, run_options), built)
+    return _result(msgspec.structs.replace(outcome, storage=storage))
+
+
+def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":
+    """Return the client for the option `cluster`. A client that the user has passed stays open. Raises SpecError."""
+    from jobrunner.client.remote.client import Client
+
+    cluster = resolve_options(LaunchOptions, select_options(LaunchOptions, options))["cluster"]
+    if not isinstance(cluster, str | os.PathLike):
+        if options.get("settings") is not None:
+            raise SpecError("settings= cannot be combined with a Client; pass them as Client(settings=...)")
+        return nullcontext(cast(Client, cluster))
+    if isinstance(cluster, str) and _ADDRESS_LIST.fullmatch(cluster):
+        return Client(cluster, settings=options.get("settings"))
+    return Client.from_dir(cluster, settings=options.get("settings"))
+
+
+def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
+    with fast_imports():
+        from jobrunner.client.submission.preparation import make_request
+        from jobrunner.engine.graph.stages import graph_of
+
+    connect = None
+    if options.get("cluster") is not None:
+        connect = partial(open_cluster, options)
+    return Launch(
+        options=select_options(LaunchOptions, options),
+        load_settings=partial(checked_settings, options.get("settings")),
+        connect=connect,
+        load_job=lambda: make_request(job, **select_options(SubmitOptions, options)),
+        shares_hash_seed=partial(tasks_need_this_hash_seed, graph_of(job)),
+        keeps_cluster=True,
+    )
+
+
+def _python_progress(options: RunOptions, started: RunStart) -> AbstractContextManager[OnStatus | None]:
+    from jobrunner.client.remote.notebook import notebook_progress
+
+    if options.get("progress") is False or options.get("inline"):
+        return nullcontext()
+    if show := notebook_progress():
+        return nullcontext(show)
+
+    # A job on Ray may wait a long time, and a log is often its only display.
+    if started.cluster is not None and started.cluster.ray_workers is not None:
+        display = PlainDisplay(sys.stderr)
+        display.write(started.cluster.web_ui_line())
+        show = display.show
+
+    # A program may have replaced stderr with any object that has `write`.
+    if hasattr(sys.stderr, "isatty") and sys.stderr.isatty():
+        from jobrunner.client.launch.progress_bars import delayed_display
+
+        return delayed_display()
+    return nullcontext(show)
+
+
+def _result(outcome: Outcome) -> "JobResult":
+    from jobrunner.client.remote.handle import result_for_python
+
+    return result_for_python(
+        outcome.status, outcome.cluster_options, storage=outcome.storage, is_resumable=outcome.is_resumable
+    )
