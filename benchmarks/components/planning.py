@@ -22,7 +22,8 @@ def generate(directory: Path, files: int) -> None:
 
 def with_jobrunner(trial: Trial) -> Figures:
     from benchmarks.jobs.scripts.count_job import job
-    from jobrunner.client.submission.preparation import make_request, prepare
+    from jobrunner.client.submission.preparation import prepare
+    from jobrunner.client.submission.requests import make_request
     from jobrunner.support.settings.loader import checked_settings
 
     started = time.process_time()

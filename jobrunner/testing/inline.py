@@ -13,7 +13,7 @@ import msgspec
 from jobrunner.client.job import Job, changed_job
 from jobrunner.client.launch.inline import LocalJob, plan_in_process
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.cluster.run_directory import locked_temporary_directory
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.rows import field_names

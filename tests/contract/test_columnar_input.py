@@ -11,7 +11,8 @@ import pyarrow.parquet
 import pytest
 
 import jobrunner as jr
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.registry import input_format
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import Settings

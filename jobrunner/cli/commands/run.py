@@ -179,7 +179,7 @@ def _load_request(arguments: JobArguments, *, output: object, prints: bool = Fal
     with gc_paused():
         import jobrunner.client.remote.client  # noqa: F401 - this loads most of the modules that a run needs
         from jobrunner.cli.target import load_target
-        from jobrunner.client.submission.preparation import make_request
+        from jobrunner.client.submission.requests import make_request
         from jobrunner.data.formats.registry import output_format
         from jobrunner.protocol.secret_masking import mask_command
 

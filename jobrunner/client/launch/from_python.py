@@ -87,7 +87,7 @@ def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":
 
 def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
     with fast_imports():
-        from jobrunner.client.submission.preparation import make_request
+        from jobrunner.client.submission.requests import make_request
         from jobrunner.engine.graph.stages import graph_of
 
     connect = None

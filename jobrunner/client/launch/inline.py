@@ -15,8 +15,9 @@ from contextlib import contextmanager
 
 import msgspec
 
+from jobrunner.client.submission.output_check import sentinel
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.client.submission.preparation import prepare, sentinel
+from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
 from jobrunner.cluster.run_directory import locked_temporary_directory
 from jobrunner.commit.committer import OutputCommitter, retract_job

@@ -71,6 +71,7 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 def run_embedded(
     launch: Launch, options: LaunchOptions, progress: Progress, built: "BuiltJob | None" = None
 ) -> Outcome:
+    """Run a job on a cluster of its own. It is planned while that starts, unless it is already `built`."""
     with (
         _signal_handling(launch),
         embedded_cluster(launch, options) as (cluster, spec),

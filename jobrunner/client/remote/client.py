@@ -17,7 +17,7 @@ from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.locks import Lock, OnInDoubt, make_lock_handle, new_lock
 from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.remote.upload import submit
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.graph.stages import JobDefinition
 from jobrunner.protocol.client import (
     FindJobs,

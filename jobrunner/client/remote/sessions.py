@@ -16,7 +16,7 @@ from os import getpid
 
 from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.lease import Lease, LeaseState
-from jobrunner.client.submission.preparation import this_user
+from jobrunner.client.submission.requests import this_user
 from jobrunner.protocol.locks import (
     AnyOperation,
     AnyOutcome,

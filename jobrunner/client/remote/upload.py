@@ -13,7 +13,8 @@ import msgspec
 from jobrunner.client.remote.handle import ENDED, JobHandle, wait_while_cleaning_up
 from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.submission.idle_runs import IdleRun
-from jobrunner.client.submission.preparation import prepare, sentinel
+from jobrunner.client.submission.output_check import sentinel
+from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.engine.planner.request import JobRequest

@@ -8,7 +8,7 @@ from itertools import product
 from pathlib import Path
 
 from jobrunner.client.remote.client import Client, remote_cluster
-from jobrunner.client.submission.preparation import this_user
+from jobrunner.client.submission.requests import this_user
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.resume.matching import History
 from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory

@@ -1,8 +1,11 @@
 """The steps from a job and its options to a plan that the masters accept.
 
-preparation                   validate, list the input, pack the code and plan
+requests                      validate the options of a run
+preparation                   the list of the steps that follow
+input_division                list the input and divide it
 input_check, input_sampler    check the input files; sample them for TotalOrder()
-output_choice                 choose the committer; apply the rules of loads
+output_choice, output_check   choose the committer and apply the rules of loads; check the output
+resuming, shuffle_choice      find the work of earlier runs; choose the reducers
 pipes, trial                  input that can be read only once; the option `limit`
 repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
 source_tables                 what `incremental` reads from Delta and Iceberg tables

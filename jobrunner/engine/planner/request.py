@@ -1,4 +1,4 @@
-"""JobRequest: one run of a stage graph. `client.submission.preparation.make_request` validates and creates it."""
+"""JobRequest: one run of a stage graph. `client.submission.requests.make_request` validates and creates it."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, cast

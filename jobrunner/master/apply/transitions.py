@@ -106,7 +106,7 @@ def _was_assigned(stage: StageRecord, item: Ended | BlockOffer) -> bool:
     return stage.was_assigned(item.attempt.partition, item.attempt.attempt, item.token)
 
 
-# --- the winner of a partition ------------------------------------------------------------------------------------------
+# --- the winner of a partition ----------------------------------------------------------------------------------------
 
 
 def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: OutputResult) -> Verdict:

@@ -19,7 +19,8 @@ from pyiceberg.types import LongType, StringType
 
 import jobrunner as jr
 from jobrunner import SpecError
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.registry import committer_at
 from jobrunner.connectors.iceberg import catalog as iceberg_catalog
 from jobrunner.data.formats.outputs import BadOutput

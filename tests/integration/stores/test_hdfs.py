@@ -13,8 +13,8 @@ from jobrunner import Count, Job
 from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.upload import send
-from jobrunner.client.submission.preparation import make_request
 from jobrunner.client.submission.preparation import prepare as prepare_job
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.client.submission import incremental
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.lakehouse import loaded_files
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.recovery import RecoveryOutcome

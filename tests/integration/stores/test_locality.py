@@ -13,7 +13,8 @@ import pytest
 from jobrunner import Job, SpecError, Sum, from_items
 from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.upload import send
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.storage import mounts
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing.local import LocalCluster, wait_until

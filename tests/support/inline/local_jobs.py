@@ -9,7 +9,8 @@ import pyarrow as pa
 from jobrunner import Job, Output, batch, open_output
 from jobrunner.client.job import job_from_graph
 from jobrunner.client.launch.inline import LocalJob
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.planner.plan import decode_plan

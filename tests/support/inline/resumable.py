@@ -17,7 +17,8 @@ import msgspec
 import pytest
 
 from jobrunner import open_output
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.functions import random_numbers
 from jobrunner.engine.functions.pickling import register_classes

@@ -9,7 +9,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import connectors
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import InputFile
 

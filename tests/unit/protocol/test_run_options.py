@@ -10,7 +10,7 @@ import jobrunner as jr
 from jobrunner import Job
 from jobrunner.cli.app import make_app
 from jobrunner.cli.options import JobArguments, takes_job
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.run_options import (
     Option,

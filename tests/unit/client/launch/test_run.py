@@ -15,7 +15,8 @@ from jobrunner.client.launch import job_cluster as module
 from jobrunner.client.launch.progress import Outcome
 from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.handle import JobHandle
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.cluster.run_directory import RunDirectory
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.protocol.client import JobState, KillJob

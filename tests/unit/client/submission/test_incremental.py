@@ -7,7 +7,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.submission.incremental import with_new_files
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.lakehouse.loaded_files import FileVersion, LoadedFiles, encode_files, file_key
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings

@@ -9,7 +9,8 @@ import pyarrow.parquet
 import pytest
 
 from jobrunner import Collect, Csv, Input, Job, SpecError
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.support.settings.structs import InputSection, Settings
 from jobrunner.testing import run_inline

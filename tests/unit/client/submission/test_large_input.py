@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from jobrunner import InputFormat, InputSplit, Job, ReadContext, Sum
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.planner.counts import default_reducers, split_bytes_for
 from jobrunner.support.settings.loader import checked_settings
 

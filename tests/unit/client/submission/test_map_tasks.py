@@ -29,7 +29,8 @@ from jobrunner import (
     read_parquet,
     whole_split,
 )
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.binary.whole_files import new_file
 from jobrunner.data.formats.inputs import open_file_range
 from jobrunner.data.storage.filesystem import InputChanged, stat_input

@@ -11,7 +11,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.client.submission import repeats
 from jobrunner.client.submission.idle_runs import IdleRun
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.publish import Publisher
 from jobrunner.protocol.run_report import as_repeat

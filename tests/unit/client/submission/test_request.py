@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Job, Sum
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.support.errors import SpecError
 
 JOB = Job(map=str.split, reduce=Sum())

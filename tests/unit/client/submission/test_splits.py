@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Each, Job, Sum, batch
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.support.settings.structs import InputSection, Settings
 
 MIB = 1 << 20

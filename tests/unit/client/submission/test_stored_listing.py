@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.record_files import pack_records, read_record_part, verified_record
 from jobrunner.engine.planner.build import BuiltJob

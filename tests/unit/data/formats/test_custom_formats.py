@@ -16,7 +16,8 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.manifest import Manifest, encode_manifest, listed_names
 from jobrunner.data.formats import inputs, registry
 from jobrunner.data.formats.outputs import writing

@@ -18,7 +18,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Csv, Job, Parquet, SpecError
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, read_range

@@ -14,7 +14,8 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Each, Fatal, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, task, whole_split
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.user_function import prepare_map

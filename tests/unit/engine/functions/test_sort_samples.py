@@ -9,7 +9,8 @@ import pytest
 
 from jobrunner import Each, Job, TotalOrder, batch
 from jobrunner.client.submission import input_sampler
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.dataset.tables import sorting
 from jobrunner.dataset.tables.keys import SortKey
 from jobrunner.engine.functions.keys import encode_key

@@ -24,7 +24,8 @@ from jobrunner import (
     whole_split,
 )
 from jobrunner.client.submission.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.functions.total_order import cut_points
 from jobrunner.engine.shuffle.kernels.columns import compose

@@ -8,7 +8,8 @@ import pytest
 
 from jobrunner import Count, Job, SpecError, Sum, counter
 from jobrunner.client.job import job_from_graph
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.planner.build import BuiltJob

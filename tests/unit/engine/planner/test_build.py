@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from jobrunner import Job, Step
-from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.registry import load_format
 from jobrunner.engine.planner.build import BuiltJob, ShippedCode, ShuffleParameters, build_job, build_plan
 from jobrunner.engine.planner.plan import blob_hash, decode_plan

@@ -7,7 +7,8 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Each, Job, SpecError, Sum, TotalOrder, batch, whole_split
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.runtime.user_code import UserCodeError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import run_inline

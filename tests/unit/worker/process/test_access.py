@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from jobrunner import Job, Sum
-from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage import mounts
 from jobrunner.data.storage.filesystem import changed_error

@@ -1,0 +1,106 @@
+"""Listing a job's input, and dividing it into splits."""
+
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.client.submission.pipes import pipe_name, store_pipe
+from jobrunner.client.submission.trial import trial_division
+from jobrunner.data.formats.inputs import FileInputFormat, with_planning
+from jobrunner.data.formats.source_kinds import scan_listing_of, shows_file_names
+from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.engine.planner.build import logged_bytes_max
+from jobrunner.engine.planner.file_cuts import read_context
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.planner.splits import InputDivision, plan_splits
+from jobrunner.engine.planner.task_goals import SplitRequest
+from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.protocol.run_options import check_utf8
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import PlannedInput
+
+if TYPE_CHECKING:
+    from jobrunner.support.spec.plan_values import PlannedInput
+
+
+def divide_input(
+    request: JobRequest, settings: Settings, slots: Callable[[], int], spools: BlobSpools
+) -> InputDivision:
+    """List the input, check that its files match their formats, and divide it into splits."""
+    from jobrunner.client.submission.input_check import StoredFiles
+
+    split_request = SplitRequest(
+        workloads=workloads_of(request.graph),
+        section=settings.input,
+        slots=slots,
+        mappers=request.options["mappers"],
+        slots_max=request.options["slots_max"],
+        tasks_max=settings.limits.tasks_max,
+    )
+    files = _list_input(request, settings, split_request, spools)
+    division = plan_splits(files, split_request, StoredFiles())
+    if request.limit:
+        return trial_division(request, division)
+    return division
+
+
+def _list_input(
+    request: JobRequest, settings: Settings, split_request: SplitRequest, spools: BlobSpools
+) -> list[PlannedInput]:
+    """Return the files of all sources, or the splits of those that do not consist of files, sorted by source."""
+    from jobrunner.client.submission.input_check import check_directories, list_splits
+    from jobrunner.data.storage.listing import list_sources
+
+    sources = request.graph.sources
+    sources_with_file_names = {index for index, source in enumerate(sources) if shows_file_names(source.format)}
+    file_urls = _file_urls(request)
+
+    prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
+    warnings = list[str]()
+    for index, source in enumerate(sources):
+        # A dataset has already listed and chosen its files.
+        if scan_listing := scan_listing_of(source.format):
+            prelisted[index] = scan_listing.files
+            warnings += scan_listing.warnings
+
+    pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
+    for index in prelisted:
+        file_urls[index] = ()
+
+    # Fail for a missing file before consuming a pipe.
+    if pipes:
+        list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
+    stored_pipes = {url: store_pipe(url, spools) for url in pipes}
+
+    listing = list_sources(file_urls, record_sources=sources_with_file_names, stored=stored_pipes)
+    listing = msgspec.structs.replace(listing, warnings=warnings)
+    listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
+
+    files = list[PlannedInput]()
+    # The data of splits beyond this size goes to a large blob.
+    bytes_max = logged_bytes_max(settings.limits)
+    for index, (urls, format) in enumerate(request.sources()):
+        if isinstance(format, FileInputFormat):
+            files += [file for file in listed if file.source == index]
+            files += [msgspec.structs.replace(file, source=index) for file in prelisted.get(index, ())]
+        else:
+            workload = split_request.workloads[index]
+            context = read_context(settings.input, split_request.tasks_min(workload) or 0)
+            scan_tasks = None
+            if not split_request.has_custom_split_bytes:
+                scan_tasks = partial(split_request.scan_tasks, calls_python=workload.calls_python)
+            context = with_planning(context, scan_tasks=scan_tasks, scale_split_bytes=split_request.split_bytes)
+            if incremental := sources[index].incremental:
+                context = with_planning(context, table_scans=incremental.table_scans())
+            files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
+
+    check_utf8("input", [file.url for file in files])
+    return files
+
+
+def _file_urls(request: JobRequest) -> list[tuple[str, ...]]:
+    """Return the URLs of each source, or none for a source that does not consist of files."""
+    return [urls if isinstance(format, FileInputFormat) else () for urls, format in request.sources()]

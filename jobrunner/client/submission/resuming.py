@@ -1,0 +1,43 @@
+"""The options `resume` and `checkpoint`."""
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.commit.file_systems import check_file_system
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spelling import option
+
+if TYPE_CHECKING:
+    from jobrunner.engine.resume.submitter.resumption import ClusterStores, Resumption
+
+
+def find_resumption(
+    request: JobRequest, output: str, settings: Settings, stores: "Callable[[str, str], ClusterStores] | None"
+) -> "Resumption":
+    """Check the checkpoint, and look for finished work if the run resumes."""
+    from jobrunner.engine.resume.submitter.resumption import ClusterStores, Resumption, check_checkpoint, scope_for
+
+    options = request.options
+    if request.limit and (options["resume"] or options["checkpoint"]):
+        raise SpecError(f"{option('limit')} cannot be combined with {option('resume')} or {option('checkpoint')}")
+    if options["ignore_code_changes"] and not options["resume"]:
+        raise SpecError(f"{option('ignore_code_changes', True)} needs {option('resume', True)}")
+    retention = settings.resume
+    if request.limit:
+        # This run reads only the first records, so no later run can reuse its work.
+        retention = msgspec.structs.replace(retention, bytes_max=0)
+    checkpoint = ""
+    if options["checkpoint"]:
+        checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
+        check_file_system(checkpoint, settings.output, role="checkpoint")
+    work = None
+    if options["resume"]:
+        work = stores(request.user, output) if stores else ClusterStores()
+    # The name prefix under which resumable work is stored.
+    scope = scope_for(request.user, output, request.name)
+    return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])

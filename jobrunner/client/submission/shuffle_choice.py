@@ -1,0 +1,84 @@
+"""The number of a run's reducers, their key ranges and their memory."""
+
+from collections.abc import Callable
+from functools import cache
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.engine.functions.total_order import cut_points
+from jobrunner.engine.planner.build import ShuffleParameters, input_plans
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.planner.splits import InputDivision
+from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.portability import machine_bytes
+
+if TYPE_CHECKING:
+    from jobrunner.engine.resume.submitter.resumption import Resumption
+
+# Reading the cgroup limits takes 10% of the time to submit a small job.
+_machine_bytes = cache(machine_bytes)
+
+
+def choose_shuffle(
+    request: JobRequest,
+    settings: Settings,
+    division: InputDivision,
+    resumption: "Resumption",
+    *,
+    bundle: bytes,
+    slots: Callable[[], int],
+) -> ShuffleParameters:
+    """Choose the reducers and their key ranges. A resumed run keeps those of the earlier one if it can."""
+    graph = request.graph
+    reducers = request.options["reducers"] or 0
+    slots_to_fill = 0
+    if graph.has_reduce and not reducers:
+        # With a limit, the job reads very little.
+        input_bytes = 0 if request.limit else division.data_bytes
+        slots_to_fill = slots()
+        reducers = resumption.planned_reducers(input_bytes, slots=slots_to_fill, tasks_max=settings.limits.tasks_max)
+
+    cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
+    return ShuffleParameters(reducers=reducers, cuts=cuts, slots=slots_to_fill)
+
+
+def with_known_memory(
+    shuffle: ShuffleParameters, settings: Settings, slots: Callable[[], int], *, one_host: bool, shares_settings: bool
+) -> ShuffleParameters:
+    """Add the memory of the host if all workers run on this one, and that of a slot if they use these settings."""
+    host_bytes = _machine_bytes() if one_host else 0
+    slot_bytes = _slot_bytes(settings, slots()) if shares_settings else 0
+    return msgspec.structs.replace(shuffle, host_bytes=host_bytes, slot_bytes=slot_bytes)
+
+
+def _slot_bytes(settings: Settings, slots: int) -> int:
+    # A small query must not import the worker package.
+    from jobrunner.worker.resources import memory_share
+
+    return memory_share(settings.worker.memory_bytes, slots=max(1, slots))
+
+
+def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, reducers: int) -> list[bytes] | None:
+    """Return the encoded partition boundaries, or None unless the submitter samples the input for TotalOrder()."""
+    graph = request.graph
+    if not graph.samples_input:
+        return None
+
+    # Sampling would map records beyond the limit, so send all keys to one reducer instead.
+    if request.limit:
+        return cut_points((), reducers)
+    from jobrunner.client.submission.input_sampler import sample_cuts
+    from jobrunner.engine.shipping.loading.side_files import temporary_side_files
+
+    with temporary_side_files(open_code(bundle).files):
+        return sample_cuts(
+            graph.stages[0].functions,
+            input_plans(graph, division.section)[0],
+            division.files,
+            reducers=reducers,
+            job=request.job,
+            params=request.params,
+            whole_files=division.has_whole_files,
+        )
