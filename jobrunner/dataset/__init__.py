@@ -10,10 +10,10 @@
     planning/  nodes to stages                   keys, fields  comparing Python values; reading their fields
     results    running, explain(), previews      checks        the conditions for committing the output
     plan, lineage, type_rules  the terms in which a node describes itself
-    small_queries  the rule for running a query in this process
-    existing_rows  `skip_existing` before its table exists
-    windows        turning the windows in expressions into nodes
-    materialized   the stored form of records without a schema
+    local_execution            the rule for running a query in this process
+    existing_rows              `skip_existing` before its table exists
+    windows                    turning the windows in expressions into nodes
+    materialized               the stored form of records without a schema
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators are pickled with the job. They contain
 only the user's functions and options, never a line number or a stage name, so that an unrelated edit of the user's

@@ -39,6 +39,13 @@ from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
+from jobrunner.dataset.local_execution import (
+    SMALL_BYTES_MAX,
+    looks_large,
+    needs_cluster,
+    scanned_bytes,
+    schemaless_bytes,
+)
 from jobrunner.dataset.materialized import RecordDecoder, decode_batches, stored_fields
 from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, provenance_of, reads_of, whole_plan
 from jobrunner.dataset.operators import Fused, dict_rows
@@ -49,7 +56,6 @@ from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.known_types import mixed_in_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.slow_paths import schema_advice
-from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.graph.stages import graph_of

@@ -140,6 +140,6 @@ def tasks_need_this_hash_seed(job: "JobGraph") -> bool:
 
 @atexit.register
 def _skip_last_collection() -> None:
-    """Skip garbage collection at exit (20% of a small query's time), unless an unclosed file may need flushing."""
+    """Skip garbage collection at exit (20% of a short script's time), unless an unclosed file may need flushing."""
     if not has_open_output():
         freeze_objects()

@@ -51,7 +51,7 @@ def run_query(
 ) -> "JobResult":
     """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
     with fast_imports():
-        from jobrunner.client.launch.inline import run_small_query
+        from jobrunner.client.launch.inline import execute_locally
     from jobrunner.client.submission.preparation import prepare
 
     launch = _python_launch(job, run_options)
@@ -63,8 +63,8 @@ def run_query(
     storage = StorageOptions(settings.storage)
     with storage.applied():
         built = prepare(request, settings, slots=slots, one_host=True, in_place=True)
-        if built.plan.is_small_query:
-            return _result(Outcome(run_small_query(built, settings), storage=storage))
+        if built.plan.executes_locally:
+            return _result(Outcome(execute_locally(built, settings), storage=storage))
 
     launch = msgspec.structs.replace(launch, load_job=lambda: request)
     outcome = run_embedded(launch, options, partial(_python_progress, run_options), built)

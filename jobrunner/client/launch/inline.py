@@ -135,7 +135,7 @@ class LocalTasks(ABC):
             raise Fatal(message)
 
 
-class SmallQuery(LocalTasks):
+class LocalExecution(LocalTasks):
     """A job without user code. It is not isolated, since that would undo changes made by other threads."""
 
     # Any other exception comes from a signal handler.
@@ -218,9 +218,9 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
 
 
 @planning_lock()
-def run_small_query(built: BuiltJob, settings: Settings) -> JobStatus:
-    """Run a job whose plan `is_small_query`, and return its final status. Raises the errors of a commit."""
-    return _run_and_commit(SmallQuery(built), built, settings)
+def execute_locally(built: BuiltJob, settings: Settings) -> JobStatus:
+    """Run a job whose plan `executes_locally`, and return its final status. Raises the errors of a commit."""
+    return _run_and_commit(LocalExecution(built), built, settings)
 
 
 def plan_in_process(

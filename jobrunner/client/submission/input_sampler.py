@@ -1,7 +1,7 @@
-"""Input sampling to choose the cut points (partition boundaries) for TotalOrder().
+"""Input sampling to choose the range bounds for TotalOrder().
 
 Before the job runs, its map function is applied to records from evenly spaced input positions. The positions are
-deterministic, so resubmitting a job yields the same cut points. They are stored in the plan.
+deterministic, so resubmitting a job yields the same range bounds. They are stored in the plan.
 The sample grows with the number of reducers.
 """
 
@@ -16,7 +16,7 @@ from jobrunner.data.formats.inputs import RecordReader, open_file_range
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.slot_state import new_slot
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SAMPLE_KEYS_PER_PARTITION, cut_points
+from jobrunner.engine.functions.total_order import BOUND_BYTES_MAX, SAMPLE_KEYS_PER_PARTITION, choose_range_bounds
 from jobrunner.engine.functions.user_function import function_name, prepare_map
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.runtime.inputs import MapInput, split_info
@@ -50,7 +50,7 @@ _KEY_OVERHEAD_BYTES = 48
 _PARTITIONS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PARTITION
 
 
-def sample_cuts(
+def sample_range_bounds(
     functions: StageFunctions,
     plan: InputPlan,
     files: Sequence[PlannedInput],
@@ -90,7 +90,7 @@ def sample_cuts(
         name = function_name(functions.map)
         raise SpecError(f"partition: map {name} failed on a sample for TotalOrder(): {summary(error)}") from error
 
-    return cut_points(keys, reducers)
+    return choose_range_bounds(keys, reducers)
 
 
 def _downsample(keys: Iterator[bytes], reducers: int) -> list[bytes]:
@@ -103,7 +103,7 @@ def _downsample(keys: Iterator[bytes], reducers: int) -> list[bytes]:
     for number, key in enumerate(islice(keys, read_max)):
         if number % stride:
             continue
-        sample.append(key[:CUT_BYTES_MAX])
+        sample.append(key[:BOUND_BYTES_MAX])
         sample_bytes += len(sample[-1]) + _KEY_OVERHEAD_BYTES
         if len(sample) > keys_max or sample_bytes > _KEY_BYTES_MAX:
             sample = sample[::2]

@@ -158,7 +158,7 @@ def _pack_code(
 def _for_delivery(plan: JobPlan, settings: Settings, spools: BlobSpools, *, is_local: bool) -> JobPlan:
     """Mark a plan that stays in this process, or move a long list of files out of one that is sent."""
     if is_local:
-        return msgspec.structs.replace(plan, is_small_query=True)
+        return msgspec.structs.replace(plan, executes_locally=True)
     if len(plan.inputs) + len(plan.splits) <= settings.limits.plan_entries_max:
         return plan
     from jobrunner.client.submission.stored_listing import with_stored_listing

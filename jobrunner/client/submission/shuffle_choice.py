@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.engine.functions.total_order import cut_points
+from jobrunner.engine.functions.total_order import choose_range_bounds
 from jobrunner.engine.planner.build import ShuffleParameters, input_plans
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
@@ -40,8 +40,10 @@ def choose_shuffle(
         slots_to_fill = slots()
         reducers = resumption.planned_reducers(input_bytes, slots=slots_to_fill, tasks_max=settings.limits.tasks_max)
 
-    cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
-    return ShuffleParameters(reducers=reducers, cuts=cuts, slots=slots_to_fill)
+    range_bounds = resumption.earlier_range_bounds(graph, reducers) or _sample_range_bounds(
+        request, division, bundle, reducers
+    )
+    return ShuffleParameters(reducers=reducers, range_bounds=range_bounds, slots=slots_to_fill)
 
 
 def with_known_memory(
@@ -54,13 +56,15 @@ def with_known_memory(
 
 
 def _slot_bytes(settings: Settings, slots: int) -> int:
-    # A small query must not import the worker package.
+    # Local execution must not import the worker package.
     from jobrunner.worker.resources import memory_share
 
     return memory_share(settings.worker.memory_bytes, slots=max(1, slots))
 
 
-def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, reducers: int) -> list[bytes] | None:
+def _sample_range_bounds(
+    request: JobRequest, division: InputDivision, bundle: bytes, reducers: int
+) -> list[bytes] | None:
     """Return the encoded partition boundaries, or None unless the submitter samples the input for TotalOrder()."""
     graph = request.graph
     if not graph.samples_input:
@@ -68,12 +72,12 @@ def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, re
 
     # Sampling would map records beyond the limit, so send all keys to one reducer instead.
     if request.limit:
-        return cut_points((), reducers)
-    from jobrunner.client.submission.input_sampler import sample_cuts
+        return choose_range_bounds((), reducers)
+    from jobrunner.client.submission.input_sampler import sample_range_bounds
     from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 
     with temporary_side_files(open_code(bundle).files):
-        return sample_cuts(
+        return sample_range_bounds(
             graph.stages[0].functions,
             input_plans(graph, division.section)[0],
             division.files,

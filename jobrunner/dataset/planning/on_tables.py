@@ -310,7 +310,7 @@ class TablePlanner:
         samples = stages.close_all(branches_to_sample, SampleKeys(keys), _as_step(call, "sample"))
         if self._estimates.has_large_input():
             gathered = Branch(parents=samples, shuffle=ShuffleOptions(tasks=1, keeps_order=True))
-            samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "cuts"))),)
+            samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "bounds"))),)
 
         parents = []
         for position, branch in enumerate(branches):

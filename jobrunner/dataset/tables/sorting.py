@@ -11,7 +11,7 @@ from columnar files, whose key columns are simply read twice.
 Every sort is stable. A shuffle delivers rows by task and then in the order written, so rows with equal keys keep the
 order that they had in the dataset. A key that fills several partitions is divided by the positions of its rows.
 
-Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
+Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled range bounds).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -40,7 +40,7 @@ from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Parti
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import timed_as_input
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
+from jobrunner.engine.functions.total_order import BOUND_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.support.system.imports import pc
@@ -262,9 +262,9 @@ def _truncate_keys(keys: pa.RecordBatch) -> pa.RecordBatch:
     columns = {}
     for name, column in columns_of(keys).items():
         if column.type in (pa.string(), pa.large_string()):
-            columns[name] = pc.utf8_slice_codeunits(column, 0, CUT_BYTES_MAX)
+            columns[name] = pc.utf8_slice_codeunits(column, 0, BOUND_BYTES_MAX)
         elif column.type in (pa.binary(), pa.large_binary()):
-            columns[name] = pc.binary_slice(column, 0, CUT_BYTES_MAX)
+            columns[name] = pc.binary_slice(column, 0, BOUND_BYTES_MAX)
     return with_columns(keys, columns)
 
 
@@ -281,18 +281,18 @@ class ByRange(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
-        cuts = None
+        bounds = None
         for batch in filter(len, items):
             if partitions == 1:
                 yield 0, batch
                 continue
-            if cuts is None:
-                cuts = _RangeBoundaries(self, concatenated(list(broadcast(self.edges))), partitions)
-            yield from split_by_partition(batch, Codes(cuts.partitions_of(batch), partitions))
+            if bounds is None:
+                bounds = _RangeBoundaries(self, concatenated(list(broadcast(self.edges))), partitions)
+            yield from split_by_partition(batch, Codes(bounds.partitions_of(batch), partitions))
 
 
 class _RangeBoundaries:
-    """The cut points between partitions. One instance assigns partitions to all batches of a task, in order."""
+    """The range bounds between partitions. One instance assigns partitions to all batches of a task, in order."""
 
     def __init__(self, operator: ByRange, sample: pa.RecordBatch, partitions: int) -> None:
         self._operator = operator
@@ -314,8 +314,8 @@ class _RangeBoundaries:
             self._positions = np.where(is_repeated, positions[cut_rows], -1.0)
 
     def partitions_of(self, batch: pa.RecordBatch) -> Integers:
-        cuts_and_keys = concatenated([self._keys, select_columns(batch, _names(self._operator.keys))])
-        codes = row_codes(cuts_and_keys, self._operator.keys).numbers
+        bounds_and_keys = concatenated([self._keys, select_columns(batch, _names(self._operator.keys))])
+        codes = row_codes(bounds_and_keys, self._operator.keys).numbers
         cut_codes = codes[: len(self._keys)]
         key_codes = codes[len(self._keys) :]
         ends = np.searchsorted(cut_codes, key_codes, side="right")

@@ -1,19 +1,19 @@
 """Range partitioning with `TotalOrder()`, which makes the concatenated output parts globally sorted.
 
-    input ─► sample of records ─► map ─► encoded keys ─► cut_points ─► plan ─► every map attempt
+    input ─► sample of records ─► map ─► encoded keys ─► choose_range_bounds ─► plan ─► every map attempt
 
-The client samples the input once before submission and stores the cut points in the plan, so all attempts use the same
+The client samples the input once before submission and stores the bounds in the plan, so all attempts use the same
 boundaries. User modules import this module, so it must not import numpy or pyarrow.
 
-Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
+Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled range bounds).
 """
 
 from collections.abc import Iterable
 
 import msgspec
 
-# Longer keys are truncated, since a prefix is an equally valid cut point.
-CUT_BYTES_MAX = 1_024
+# Longer keys are truncated, since a prefix is an equally valid range bound.
+BOUND_BYTES_MAX = 1_024
 
 # With this sample size, the largest of thousands of parts is about 1.5 times the mean.
 SAMPLE_KEYS_PER_PARTITION = 64
@@ -66,9 +66,9 @@ class StrideSampler:
         return retained, chosen
 
 
-def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:
+def choose_range_bounds(encoded: Iterable[bytes], reducers: int) -> list[bytes]:
     """Return the `reducers` - 1 lower bounds of reducers 1, 2, ..., given a sample of encoded keys."""
     ordered = sorted(encoded)
     if not ordered:
         return [b"\xff"] * (reducers - 1)
-    return [ordered[number * len(ordered) // reducers][:CUT_BYTES_MAX] for number in range(1, reducers)]
+    return [ordered[number * len(ordered) // reducers][:BOUND_BYTES_MAX] for number in range(1, reducers)]

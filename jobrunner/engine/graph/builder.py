@@ -301,13 +301,13 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
         suffixes = [str(position + 1) for position in range(len(reduce.parents))]
     samples = tuple(f"{prefix}.sample{suffix}" for suffix in suffixes)
     ranges = tuple(f"{prefix}.ranges{suffix}" for suffix in suffixes)
-    cuts = f"{prefix}.cuts"
+    range_bounds = f"{prefix}.bounds"
 
     sampling = StageFunctions(KeySampler(is_composite=isinstance(reducer, Distinct)), reduce=merge_samples)
     for parent, name in zip(reduce.parents, samples, strict=True):
         stages.append(Stage(name, sampling, parents=(parent,), label="a sample of the keys"))
     merging = StageFunctions(reduce=merge_samples)
-    stages.append(Stage(cuts, merging, parents=samples, tasks=1, label="the choice of key ranges"))
+    stages.append(Stage(range_bounds, merging, parents=samples, tasks=1, label="the choice of key ranges"))
 
     # The parents have already combined their pairs. Repeat that only for a built-in reducer, which needs no decoding.
     combine = None
@@ -319,7 +319,7 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
             name,
             partitioning,
             parents=(parent,),
-            broadcasts=(cuts,),
+            broadcasts=(range_bounds,),
             sort_values=reduce.sort_values,
             label="partitioning by range",
         )

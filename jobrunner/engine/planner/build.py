@@ -96,7 +96,9 @@ class ShuffleParameters(msgspec.Struct, frozen=True):
     """The properties of a run's shuffles that depend on its cluster and its input."""
 
     reducers: int  # The default number of tasks of a reduce stage.
-    cuts: list[bytes] | None = None  # The encoded key ranges of the stage for which the submitter samples the input.
+    range_bounds: list[bytes] | None = (
+        None  # The encoded key ranges of the stage for which the submitter samples the input.
+    )
     host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
     slots: int = 0  # The slots that coalesced stages should fill, or 0 if that is unknown.
     slot_bytes: int = 0  # The memory of a task that requests none, or 0 if that is unknown.
@@ -439,15 +441,17 @@ class _StagePlanner:
 
     def _shuffle_of(self, stage: Stage) -> ShufflePlan:
         if stage.is_reduce:
-            cuts = self._shuffling.cuts if stage.samples_input else None
-            return self._shuffle(self._tasks[stage.name], sort_values=stage.sort_values, cuts=cuts)
+            range_bounds = self._shuffling.range_bounds if stage.samples_input else None
+            return self._shuffle(self._tasks[stage.name], sort_values=stage.sort_values, range_bounds=range_bounds)
         # A map stage partitions its output for that stage.
         if reducer := self._reducer_of.get(stage.name):
             return self._shuffle_of(reducer)
         partitions = 0 if self._is_final(stage) else 1
         return self._shuffle(partitions, sort_values=stage.sort_values)
 
-    def _shuffle(self, reducers: int, *, sort_values: bool = False, cuts: list[bytes] | None = None) -> ShufflePlan:
+    def _shuffle(
+        self, reducers: int, *, sort_values: bool = False, range_bounds: list[bytes] | None = None
+    ) -> ShufflePlan:
         section = self._settings.shuffle
         compression = section.compression
         # Compression does not pay off for rows that reach neither a disk nor a network.
@@ -459,7 +463,7 @@ class _StagePlanner:
             "spare_bytes": self._spare_bytes,
             "compression": compression,
         }
-        return ShufflePlan(reducers=reducers, sort_values=sort_values, cuts=cuts, **resolved)
+        return ShufflePlan(reducers=reducers, sort_values=sort_values, range_bounds=range_bounds, **resolved)
 
 
 def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:

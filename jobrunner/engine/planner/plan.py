@@ -257,7 +257,7 @@ class JobPlan(CommitPlan, frozen=True):
     split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
     given_reducers: int | None = None  # The run's `reducers` option, on which the stages of a dataset depend.
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
-    is_small_query: bool = False  # The job runs in the submitter, and has no user code to seed or isolate.
+    executes_locally: bool = False  # The job runs in the submitter, and has no user code to seed or isolate.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.

@@ -68,7 +68,7 @@ class StageCode(msgspec.Struct, frozen=True):
         self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
     ) -> MapResult | OutputResult:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
-        if not self.plan.is_small_query:
+        if not self.plan.executes_locally:
             seed_task(run.start.attempt.task, self.plan.seeds)
         # Caches that outlive a task decide which objects are identical, so pickles must not depend on that.
         set_pickling_by_value(is_on=self.reuse_processes or self.plan.has_timeouts)

@@ -29,7 +29,7 @@ from jobrunner.engine.runtime.user_code import StepTimer, with_progress
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_partitions
-from jobrunner.engine.shuffle.repartition import RowForwarder, sampled_cuts
+from jobrunner.engine.shuffle.repartition import RowForwarder, sampled_range_bounds
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import BAD_RECORDS, TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
@@ -159,14 +159,14 @@ def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> Batc
 
 def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions, task: Task) -> MapOutputWriter:
     scratch = run.scratch
-    cuts = stage.shuffle.cuts
+    range_bounds = stage.shuffle.range_bounds
     if stage.kind is TaskKind.REDUCE:
-        # `code` and `cuts` describe the stage's input shuffle, not its output.
+        # `code` and `range_bounds` describe the stage's input shuffle, not its output.
         scratch += "/given"
         code = StageFunctions()
-        cuts = None
+        range_bounds = None
     elif isinstance(code.map, RowForwarder) and code.map.by_range:
-        cuts = sampled_cuts(stage.output_partitions)
+        range_bounds = sampled_range_bounds(stage.output_partitions)
 
     return MapOutputWriter(
         scratch_dir=scratch,
@@ -176,9 +176,9 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         reducers=stage.output_partitions,
         plan=stage.shuffle,
         combine=combiner_of(code),
-        partition_fn=None if cuts is not None else code.partition,
+        partition_fn=None if range_bounds is not None else code.partition,
         is_reduced=code.reduce is not None,
-        cuts=cuts,
+        range_bounds=range_bounds,
         groups=GroupIterator(StepTimer(task.progress)),
         has_headers=traits_of(code.reduce).takes_headers,
         header_partitions=stage.header_partitions,

@@ -1,10 +1,10 @@
 """Functions of the stages that only move shuffle rows, and of those that sample keys for TotalOrder().
 
-    parent ─┬─► sample ─► cuts ─┐ (broadcast)
-            └───────────────► ranges ─► reduce
+    parent ─┬─► sample ─► bounds ─┐ (broadcast)
+            └─────────────────► ranges ─► reduce
 
 The submitter can sample only the job's input. To sort the output of a later stage, that stage stores it unpartitioned,
-and the `ranges` stage partitions it once the cut points are known. No user function runs twice.
+and the `ranges` stage partitions it once the range bounds are known. No user function runs twice.
 Shuffle rows are pairs encoded as Arrow columns. With `takes="stored"`, a function gets them without decoding.
 Submitters import this module, so it must not import pyarrow or numpy at the top.
 """
@@ -17,10 +17,10 @@ import msgspec
 
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.total_order import (
-    CUT_BYTES_MAX,
+    BOUND_BYTES_MAX,
     SORTED_KEYS_PER_PARTITION,
     StrideSampler,
-    cut_points,
+    choose_range_bounds,
     task_sample_size,
 )
 from jobrunner.engine.functions.traits import stage_function
@@ -65,7 +65,7 @@ class KeySampler(msgspec.Struct, frozen=True):
             else:
                 keys = rows.column("key")
             retained, chosen = sampler.advance(len(keys))
-            sample = sample[retained] + [keys[row].as_py()[:CUT_BYTES_MAX] for row in chosen]
+            sample = sample[retained] + [keys[row].as_py()[:BOUND_BYTES_MAX] for row in chosen]
         yield from ((key, sampler.stride) for key in sample)
 
 
@@ -86,7 +86,7 @@ def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tup
     yield from ((key, None) for key in sample)
 
 
-def sampled_cuts(reducers: int) -> list[bytes]:
-    """Return the cut points for a task whose only broadcast edge carries the result of `merge_samples`."""
+def sampled_range_bounds(reducers: int) -> list[bytes]:
+    """Return the range bounds for a task whose only broadcast edge carries the result of `merge_samples`."""
     (read,) = task().broadcasts.values()
-    return cut_points((key for key, _ in read()), reducers)
+    return choose_range_bounds((key for key, _ in read()), reducers)

@@ -240,7 +240,7 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     reducers: int  # Number of partitions that maps write; 0 if maps write the job's output.
     compression: Literal["lz4", "zstd", "none"]  # The planner has resolved "auto".
     sort_values: bool = False
-    cuts: list[bytes] | None = None  # Range bounds: the encoded first keys of reducers 1, 2 ... None: hashing.
+    range_bounds: list[bytes] | None = None  # The encoded first keys of reducers 1, 2 ... None: hashing.
     merge_runs_max: int = 64  # Sorted runs merged at once.
     record_bytes_max: int = 256 << 20  # The largest encoded pair.
     fetch_bytes_max: int = FETCH_BYTES_MAX

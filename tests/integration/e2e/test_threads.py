@@ -58,7 +58,7 @@ def check_dataset(number: int, **options: Any) -> None:
 
 
 def sampled_job(number: int, directory: Path) -> jr.Job:
-    """Return a job whose map function reads a side file, and runs in the submitter to choose the cut points."""
+    """Return a job whose map function reads a side file, and runs in the submitter to choose the range bounds."""
     (side_file := directory / str(number) / "prefix.txt").parent.mkdir()
     side_file.write_text(str(number))
 

@@ -19,10 +19,10 @@ def test_thinned_sample_gives_even_parts_in_stable_order(tmp_path: Path, monkeyp
     pq.write_table(table, tmp_path / "in.parquet", row_group_size=ROWS // 16)
     # One task would sort a small table.
     monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 0)
-    assert "sort-cuts" not in str(read_parquet(tmp_path / "in.parquet").sort("key").explain())
+    assert "sort-bounds" not in str(read_parquet(tmp_path / "in.parquet").sort("key").explain())
     monkeypatch.setattr(estimates, "LARGE_INPUT_BYTES", 1_000)
     dataset = read_parquet(tmp_path / "in.parquet").sort("key")
-    assert "sort-cuts" in str(dataset.explain())
+    assert "sort-bounds" in str(dataset.explain())
     dataset.write_parquet(tmp_path / "out", inline=True, mappers=32, reducers=REDUCERS)
     parts = [pq.read_table(path) for path in sorted((tmp_path / "out").glob("part-*"))]
     assert pa.concat_tables(parts).to_pydict() == table.sort_by("key").to_pydict()

@@ -724,7 +724,7 @@ def test_kept_records_are_written_anew_because_no_digest_covers_them(project: Pr
     assert project.resume().reused == {"map": 4, "reduce": 2, "map.named": 0}
 
 
-def test_total_order_keeps_its_cut_points(project: Project) -> None:
+def test_total_order_keeps_its_range_bounds(project: Project) -> None:
     fail_in_reduce(project, "reduce=total", "reduce=total, partition=jr.TotalOrder()")
     project.write("in/4.txt", "".join(f"z{number} 1\n" for number in range(50)))
     outcome = project.run(resume=True)

@@ -183,7 +183,7 @@ def test_small_file_costs_a_task_one_request(lake: Lake, read: Any, name: str, d
 
 
 @pytest.mark.extended
-def test_small_query_fetches_each_file_once_although_connections_break(lake: Lake) -> None:
+def test_local_execution_fetches_each_file_once_although_connections_break(lake: Lake) -> None:
     lake.put({f"{number}.parquet": parquet({"n": [number]}) for number in range(200)})
     total = jr.read_parquet(lake.url).aggregate(n=jr.Sum("n"))
     assert total.collect() == [{"n": 19_900}] and len(lake.reads) == 200

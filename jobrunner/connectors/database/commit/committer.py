@@ -190,10 +190,10 @@ class DatabaseCommitter(OutputCommitter):
     def open_attempt(self, partition: int, attempt: int, token: int) -> "DatabaseAttempt":
         job = self._job
         try:
-            sink = job.staging().open_new(token, partial(_staging_request, job))
+            part_file = job.staging().open_new(token, partial(_staging_request, job))
         except FileExistsError:
             raise Refused(f"{job.staging().location} has the part {token}: this attempt has run before") from None
-        return DatabaseAttempt(job, token, sink)
+        return DatabaseAttempt(job, token, part_file)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         _delete_part(self._job, token)
@@ -223,22 +223,22 @@ class DatabaseCommitter(OutputCommitter):
 class DatabaseAttempt(AttemptFiles):
     """The output of an attempt, which is always a single part."""
 
-    def __init__(self, job: DatabaseJob, token: int, sink: WritableFile) -> None:
+    def __init__(self, job: DatabaseJob, token: int, part_file: WritableFile) -> None:
         super().__init__()
         self._job = job
         self._token = token
-        self._sink = sink
+        self._part_file = part_file
 
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
         assert not self._writers and output == MAIN_OUTPUT, output
-        writer = OutputWriter(self._sink, file_name)
+        writer = OutputWriter(self._part_file, file_name)
         self._writers[file_name] = (output, writer)
         return writer
 
     def seal(self) -> list[OutputFile]:
         files = self._finish_files()
         if not files:
-            self._sink.close()
+            self._part_file.close()
         job = self._job
         size = _staging_request(job, lambda: job.staging().size(self._token))
         # Fail this attempt now, rather than the job at its commit.
@@ -250,7 +250,7 @@ class DatabaseAttempt(AttemptFiles):
 
     def _delete_files(self) -> None:
         if not self._writers:
-            self._sink.close()
+            self._part_file.close()
         _delete_part(self._job, self._token)
 
 

@@ -336,7 +336,7 @@ class TableStaging:
         # The empty chunk 0 reserves the token.
         if not send(lambda: self.put(token, 0, b"")):
             raise FileExistsError(errno.EEXIST, "the part exists", self.location)
-        return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
+        return _ChunkFile(lambda position, data: send(lambda: self.put(token, position, data)))
 
     def put(self, token: int, position: int, data: bytes) -> bool:
         """Add a chunk. Return False if it already exists, for example because a request was retried."""
@@ -396,7 +396,7 @@ class _ByteSpool:
         self._file.close()
 
 
-class _ChunkSink(_ByteSpool):
+class _ChunkFile(_ByteSpool):
     """An attempt's output, buffered until `sync` because the task may need the pool's only connection to read input."""
 
     def __init__(self, put: Callable[[int, bytes], object]) -> None:

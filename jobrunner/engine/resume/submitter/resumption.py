@@ -72,7 +72,7 @@ _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
     "outputs", "output_settings", "attempt", "storage", "large_blobs", "resume", "merge_files",
     "has_requirements", "has_timeouts",
-    "listing", "own_split", "is_small_query",
+    "listing", "own_split", "executes_locally",
 }  # fmt: skip
 _STAGE_IGNORED = {
     "resources", "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
@@ -248,16 +248,18 @@ class Resumption:
         self._reducers = default_reducers(input_bytes, slots=slots, tasks_max=tasks_max, earlier=self._reducers)
         return self._reducers
 
-    def earlier_cuts(self, job: JobGraph, reducers: int) -> list[bytes] | None:
+    def earlier_range_bounds(self, job: JobGraph, reducers: int) -> list[bytes] | None:
         """Return the last run's key range boundaries, if its first stage had the same code and number of reducers."""
         if self._history is None or self._code is None or not job.samples_input:
             return None
         latest = self._history.latest
         code = next(iter(self._code.stages.values()))
         is_same = self._ignores_code or _limit_parts(code.parts).items() <= latest.fingerprints[0].parts.items()
-        cuts = next((stage.shuffle.cuts for stage in latest.stages if stage.shuffle.cuts is not None), None)
-        if is_same and cuts is not None and len(cuts) == reducers - 1:
-            return cuts
+        range_bounds = next(
+            (stage.shuffle.range_bounds for stage in latest.stages if stage.shuffle.range_bounds is not None), None
+        )
+        if is_same and range_bounds is not None and len(range_bounds) == reducers - 1:
+            return range_bounds
         return None
 
     def complete(self, plan: JobPlan) -> JobPlan:
@@ -451,7 +453,7 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         "the place of the stage in the job": digest(fields),
         "the number of writers": digest(writers),
         "the number of reducers": digest(shuffle.reducers),
-        "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
+        "the partitioning": digest(shuffle.range_bounds, shuffle.sort_values),
     }
 
     if stage.reads_splits:

@@ -249,15 +249,15 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
     return make_rows(*(_gather_function(column)(order) for column in rows.columns))
 
 
-def cut_positions(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:
-    """Return the number of keys less than each encoded key in `cuts`. `order` holds the indices that sort `keys`."""
-    # Each key is escaped and followed by its value, for Distinct(). Escape the cuts likewise.
+def bound_positions(keys: pa.Array, order: Integers, range_bounds: Sequence[bytes], *, composite: bool) -> Integers:
+    """Return the number of keys less than each encoded bound. `order` holds the indices that sort `keys`."""
+    # Each key is escaped and followed by its value, for Distinct(). Escape the bounds likewise.
     if composite:
-        cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
-    column = binary_column(cuts)
-    length_max = max(map(len, cuts), default=0)
-    counts = np.zeros(len(cuts), np.int64)
-    # A binary search for all cuts at once.
+        range_bounds = [bound.replace(b"\x00", b"\x00\xff") + b"\x00" for bound in range_bounds]
+    column = binary_column(range_bounds)
+    length_max = max(map(len, range_bounds), default=0)
+    counts = np.zeros(len(range_bounds), np.int64)
+    # A binary search for all bounds at once.
     for bit in reversed(range(len(order).bit_length())):
         candidates = np.minimum(counts + (1 << bit), len(order))
         rows, positions = np.unique(order[candidates - 1], return_inverse=True)

@@ -52,7 +52,7 @@ from jobrunner.engine.shuffle.kernels.partition import (
     row_hashes,
 )
 from jobrunner.engine.shuffle.kernels.sorting import (
-    cut_positions,
+    bound_positions,
     has_repeated_keys,
     sort_groups,
     sort_order,
@@ -142,7 +142,7 @@ class MapOutputWriter:
         partition_fn: Callable[..., object] | None = None,
         *,
         is_reduced: bool = True,
-        cuts: Sequence[bytes] | None = None,
+        range_bounds: Sequence[bytes] | None = None,
         groups: GroupIterator | None = None,
         has_headers: bool = False,
         header_partitions: int = 0,
@@ -150,13 +150,13 @@ class MapOutputWriter:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
         Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
-        writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
-        after the first) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers do
+        writer calls their setup() and close(). Keys are partitioned by `range_bounds` (the encoded first key of each
+        later reducer) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers do
         not group the pairs, so equal keys such as 1 and 1.0 keep their own forms. `groups` feeds each key's values
         to a combine function. With `has_headers`, rows with the key None (headers) go to every reducer,
         and to the `header_partitions` that follow the reducers' partitions.
         """
-        assert cuts is None or len(cuts) == reducers - 1
+        assert range_bounds is None or len(range_bounds) == reducers - 1
         self._scratch = Path(scratch_dir)
         self._path = Path(path)
         self._attempt = attempt
@@ -164,7 +164,7 @@ class MapOutputWriter:
         self._reducers = reducers
         self._plan = plan
         self._partition_fn = partition_fn
-        self._cuts = cuts
+        self._range_bounds = range_bounds
         self._has_headers = has_headers
         self._header_partitions = header_partitions
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
@@ -330,14 +330,16 @@ class MapOutputWriter:
             keys = rows.column("key")
             if self._is_composite:
                 keys = key_prefixes(keys)
-            is_hashed = self._cuts is None and self._reducers > 1 and len(rows) > 0
+            is_hashed = self._range_bounds is None and self._reducers > 1 and len(rows) > 0
             if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
                 return self._partitioned_by_group(rows, keys)
             order = sort_order(rows.column("key"))
             bounds: Integers = np.full(self._reducers + 1, len(order))
             bounds[0] = 0
-            if self._cuts is not None:
-                bounds[1:-1] = cut_positions(rows.column("key"), order, self._cuts, composite=self._is_composite)
+            if self._range_bounds is not None:
+                bounds[1:-1] = bound_positions(
+                    rows.column("key"), order, self._range_bounds, composite=self._is_composite
+                )
             elif is_hashed:
                 numbers = partition_of(hash_column(keys), self._reducers)[order]
                 by_reducer, bounds = self._by_reducer(numbers)

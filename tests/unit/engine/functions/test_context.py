@@ -217,7 +217,7 @@ def test_file_name_of_each_record_is_available_in_multi_file_task(tmp_path: Path
 
 def test_total_order_sampling_provides_file_names(tmp_path: Path) -> None:
     job = Job(map=with_records, reduce=Each(), partition=TotalOrder())
-    assert [cut[1:] for cut in planned(tmp_path, job, {}).stages[0].shuffle.cuts] == [b"b.txt", b"c.txt"]
+    assert [bound[1:] for bound in planned(tmp_path, job, {}).stages[0].shuffle.range_bounds] == [b"b.txt", b"c.txt"]
 
 
 def test_inline_run_has_split_in_first_map_only() -> None:

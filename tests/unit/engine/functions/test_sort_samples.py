@@ -14,16 +14,16 @@ from jobrunner.client.submission.requests import make_request
 from jobrunner.dataset.tables import sorting
 from jobrunner.dataset.tables.keys import SortKey
 from jobrunner.engine.functions.keys import encode_key
-from jobrunner.engine.functions.total_order import StrideSampler, cut_points
+from jobrunner.engine.functions.total_order import StrideSampler, choose_range_bounds
 from jobrunner.engine.shuffle import repartition
 from jobrunner.support.settings.loader import checked_settings
 
 REDUCERS = 2_000
 
 
-def largest_part(keys: np.ndarray, cuts: np.ndarray) -> float:
+def largest_part(keys: np.ndarray, range_bounds: np.ndarray) -> float:
     """Return the size of the largest part as a multiple of the mean."""
-    sizes = np.bincount(np.searchsorted(cuts, keys, side="right"), minlength=len(cuts) + 1)
+    sizes = np.bincount(np.searchsorted(range_bounds, keys, side="right"), minlength=len(range_bounds) + 1)
     return float(sizes.max() / sizes.mean())
 
 
@@ -52,9 +52,9 @@ def test_submitter_samples_enough_of_sorted_input(tmp_path: Path) -> None:
     (tmp_path / "in").write_text("".join(f"{key:<100}\n" for key in keys.tolist()))
     job = Job(map=first_digits, reduce=Each(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=500)
-    cuts = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
-    assert cuts is not None
-    assert largest_part(keys, np.array([int(cut[1:]) for cut in cuts])) < 1.2
+    range_bounds = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.range_bounds
+    assert range_bounds is not None
+    assert largest_part(keys, np.array([int(bound[1:]) for bound in range_bounds])) < 1.2
 
 
 def test_long_keys_are_thinned_to_fit_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,8 +74,8 @@ def test_tasks_with_sorted_rows_sample_different_quantiles(monkeypatch: pytest.M
         for key, weight in repartition.KeySampler(is_composite=False)([[rows]]):
             weights.setdefault(key, []).append(weight)
     merged = repartition.merge_samples((key, iter(weights[key])) for key in sorted(weights))
-    cuts = cut_points((key for key, _ in merged), REDUCERS)
-    assert largest_part(keys, np.array([int.from_bytes(cut) for cut in cuts])) < 1.7
+    range_bounds = choose_range_bounds((key for key, _ in merged), REDUCERS)
+    assert largest_part(keys, np.array([int.from_bytes(bound) for bound in range_bounds])) < 1.7
 
 
 def test_dataset_samples_enough_for_its_reducers(monkeypatch: pytest.MonkeyPatch) -> None:

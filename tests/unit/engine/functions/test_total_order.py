@@ -27,9 +27,9 @@ from jobrunner.client.submission.input_sampler import SAMPLE_BYTES, SAMPLES, pla
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.functions.keys import encode_key, encode_keys
-from jobrunner.engine.functions.total_order import cut_points
+from jobrunner.engine.functions.total_order import choose_range_bounds
 from jobrunner.engine.shuffle.kernels.columns import compose
-from jobrunner.engine.shuffle.kernels.sorting import cut_positions, sort_order
+from jobrunner.engine.shuffle.kernels.sorting import bound_positions, sort_order
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import run_inline
 
@@ -39,16 +39,16 @@ keys = st.lists(st.binary(max_size=3), max_size=30)
 @settings(max_examples=100)
 @given(keys, keys, st.integers(1, 6), st.booleans())
 def test_keys_are_partitioned_by_range(sample: list[bytes], given_keys: list[bytes], reducers: int, both: bool) -> None:
-    """A key on the wrong side of a cut point is out of order in the output."""
-    cuts = cut_points(map(encode_key, sample), reducers)
+    """A key on the wrong side of a range bound is out of order in the output."""
+    range_bounds = choose_range_bounds(map(encode_key, sample), reducers)
     column = encode_keys(given_keys)
     rows = compose(column, encode_keys([1] * len(given_keys))) if both else column
     order = sort_order(rows)
-    ends = cut_positions(rows, order, cuts, composite=both)
+    ends = bound_positions(rows, order, range_bounds, composite=both)
     assert len(ends) == reducers - 1
-    for cut, end in zip(cuts, ends, strict=True):
+    for bound, end in zip(range_bounds, ends, strict=True):
         ordered = [encode_key(given_keys[row]) for row in order.tolist()]
-        assert all(key < cut for key in ordered[:end]) and all(key >= cut for key in ordered[end:])
+        assert all(key < bound for key in ordered[:end]) and all(key >= bound for key in ordered[end:])
 
 
 @batch
@@ -65,8 +65,8 @@ def test_output_is_totally_ordered(lines: list[str]) -> None:
         assert [key for key, _ in run_inline(job, lines, reducers=3)] == sorted(lines)
 
 
-def test_cut_points_are_deterministic() -> None:
-    """Two attempts of a map with different cut points would lose some rows and duplicate others."""
+def test_range_bounds_are_deterministic() -> None:
+    """Two attempts of a map with different range bounds would lose some rows and duplicate others."""
     with TemporaryDirectory() as name:
         for number in range(3):
             Path(name, f"{number}").write_text("".join(f"{i * 7919 % 50_000:05}\n" for i in range(number, 50_000, 3)))
@@ -75,9 +75,9 @@ def test_cut_points_are_deterministic() -> None:
         for _ in range(2):
             request = make_request(job, input=name, output=f"{name}-out", reducers=4)
             plans.append(prepare(request, checked_settings(None), slots=lambda: 2).plan)
-        cuts = plans[0].stages[0].shuffle.cuts
-        assert cuts is not None and cuts == plans[1].stages[0].shuffle.cuts
-        assert [int(cut[1:]) // 1_000 for cut in cuts] == pytest.approx([12, 25, 37], abs=1)
+        range_bounds = plans[0].stages[0].shuffle.range_bounds
+        assert range_bounds is not None and range_bounds == plans[1].stages[0].shuffle.range_bounds
+        assert [int(bound[1:]) // 1_000 for bound in range_bounds] == pytest.approx([12, 25, 37], abs=1)
 
 
 @batch
@@ -108,8 +108,8 @@ def test_sampling_accepts_every_valid_map_function(tmp_path: Path, job: Job) -> 
     lines = [f"{i:03}" for i in range(300)]
     (tmp_path / "in").write_text("".join(f"{line}\n" for line in lines))
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
-    cuts = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
-    assert cuts == [encode_key("100"), encode_key("200")]
+    range_bounds = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.range_bounds
+    assert range_bounds == [encode_key("100"), encode_key("200")]
     assert run_inline(job, lines, reducers=3) == [(line, 1) for line in lines]
 
 

@@ -19,7 +19,7 @@ import pytest
 from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
 from jobrunner.data.formats.textual.text import Text, TextWriter
 from jobrunner.engine.functions.keys import encode_key
-from jobrunner.engine.functions.total_order import cut_points
+from jobrunner.engine.functions.total_order import choose_range_bounds
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan
 from jobrunner.engine.runtime import ipc
@@ -67,7 +67,7 @@ class Case:
         ]  # fmt: skip
         self.pairs = [pair for lines in self.lines for pairs in lines for pair in pairs]
         sample = [encode_key(key) for key, _ in self.pairs[::2]]
-        self.cuts = cut_points(sample, self.reducers) if chance.random() < 0.3 else None
+        self.range_bounds = choose_range_bounds(sample, self.reducers) if chance.random() < 0.3 else None
         self.parts: dict[int, Output] = {}
         self._token = 0
 
@@ -106,7 +106,7 @@ class Case:
         shuffle = ShufflePlan(
             reducers=self.reducers, buffer_bytes_max=self.chance.choice([200, 2_000, 1 << 20]),
             merge_runs_max=2, batch_rows_max=self.chance.choice([1, 5, 100]), fetch_bytes_max=100, fetch_retries_max=1,
-            fetch_timeout_ms=1_000, compression="lz4", cuts=self.cuts,
+            fetch_timeout_ms=1_000, compression="lz4", range_bounds=self.range_bounds,
         )  # fmt: skip
         output, words = (
             OutputPlan("", "error", Text(), ".txt"),
@@ -198,7 +198,7 @@ def play(seed: int, home: Path) -> None:
     expected = case.expected()
     parts = [part.written.splitlines(keepends=True) for _, part in sorted(case.parts.items())]
     found = [line for part in parts for line in part]
-    assert found == expected if case.cuts is not None else sorted(found) == sorted(expected)
+    assert found == expected if case.range_bounds is not None else sorted(found) == sorted(expected)
     # Each part is sorted by key, even with hash partitioning.
     for part in parts:
         left = iter(expected)

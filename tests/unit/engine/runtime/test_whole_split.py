@@ -78,8 +78,8 @@ def test_total_order_samples_whole_split_function(tmp_path: Path) -> None:
 
     job = Job(map=lines_of, reduce=Each(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
-    cuts = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
-    assert cuts is not None and [cut[1:] for cut in cuts] == [b"100", b"200"]
+    range_bounds = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.range_bounds
+    assert range_bounds is not None and [bound[1:] for bound in range_bounds] == [b"100", b"200"]
 
 
 def test_batch_and_whole_split_cannot_be_combined() -> None:

@@ -55,7 +55,7 @@ _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Section
 # Wait for inline tasks in other threads, which also set the variable IN_TASK.
 @planning_lock()
 def needs_cluster(root: Node, options: CollectOptions) -> bool:
-    """Return whether a query's options, functions or sources prevent running it as a small query. Raises SpecError."""
+    """Return whether a query's options, functions or sources prevent local execution. Raises SpecError."""
     option_names = {name for name, value in options.items() if value is not None}
     if option_names - _LOCAL_OPTIONS or IN_TASK in os.environ or any(node.functions for node in topological(root)):
         return True
@@ -69,7 +69,7 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
 
 
 def looks_large(reads: Iterable[ReadNode]) -> bool:
-    """Return whether these sources' items or local files are too large for a small query, without importing Arrow."""
+    """Return whether these sources' items or local files are too large for local execution, without importing Arrow."""
     size = 0
     for node in reads:
         if isinstance(node.source.format, Items) and len(node.source.format.items) > RECORDS_MAX:

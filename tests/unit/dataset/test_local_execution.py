@@ -19,7 +19,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.client.launch import from_python, run
 from jobrunner.dataset import results
-from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, schemaless_bytes
+from jobrunner.dataset.local_execution import SMALL_BYTES_MAX, schemaless_bytes
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code
