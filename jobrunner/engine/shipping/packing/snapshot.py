@@ -610,6 +610,10 @@ class _SnapshotPickler(CodePickler):
                     return restore.make_sentinel, (saved_module.name, value.__name__)
                 return _reduce_alias(value)
 
+        # The functions of nanobind, such as duckdb.connect, cannot pickle themselves.
+        if cls.__name__ == "nb_func" and getattr(sys.modules.get(value.__module__), value.__name__, None) is value:
+            return getattr, (sys.modules[value.__module__], value.__name__)
+
         if value is os.environ:
             return reduce_environment(value)
         if name := global_generator_name(value):
