@@ -14,7 +14,6 @@ from jobrunner.client.remote.handle import ENDED, JobHandle, wait_while_cleaning
 from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.output_check import sentinel
-from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.engine.planner.request import JobRequest
@@ -59,6 +58,8 @@ def submit(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
 
 
 def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
+    from jobrunner.client.submission.preparation import prepare  # Lazy, because most commands submit no job.
+
     def is_active(other: JobId) -> bool:
         try:
             return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up
