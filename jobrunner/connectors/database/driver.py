@@ -21,7 +21,7 @@ from jobrunner.connectors.database.format import check_sql_options
 from jobrunner.connectors.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, rows_of
 from jobrunner.data.formats.options import normalize_column_names
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.source_kinds import QuerySource
@@ -138,7 +138,8 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         """Return the range of a column, or None if it is empty or unbounded. Raises SpecError."""
         statement = self._select(ALWAYS, [f"MIN({column}) AS lowest", f"MAX({column}) AS highest"])
         with self._executed(statement, error_class=SpecError) as cursor:
-            [[row]] = _row_batches(cursor)
+            reader = _arrow_reader(cursor)
+            [[row]] = _row_batches(cursor) if reader is None else map(rows_of, filter(len, reader))
         low, high = row.values()
 
         operand = f"({column})"
