@@ -32,6 +32,7 @@ def choose_output(request: JobRequest, settings: Settings) -> tuple[type[OutputC
         input=graph.provenance(),
         format=graph.output_format,
         is_trial=bool(request.limit),
+        new_key=graph.new_key,
         needs_lock=bool(settings.output.external_lock),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),
         settings=settings.output,

@@ -15,6 +15,7 @@ keys.py         how a table remembers the `job_id` of each job
 loaded_files.py the record of loaded files
 directory.py    the file operations, on a local disk or an object store
 merges.py       the files that a merge searches, and its conflicts with other writers
+new_keys.py     the conflicts of an append after `skip_existing`
 compaction.py   `compact`
 discovery.py    the table that a URL names
 maintenance.py  `recover` and `gc`

@@ -150,6 +150,8 @@ class LakehouseCommitter(OutputCommitter):
             layout=layout,
             read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
+            new_key=request.new_key,
+            skipped_version=_only_version_read(location, request) if request.new_key else None,
         )
 
         derived_schema = None
@@ -376,6 +378,11 @@ def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> Tabl
             "materialize() before it"
         )
     return next(iter(versions.values()), latest)
+
+
+def _only_version_read(location: str, request: OutputRequest) -> int | None:
+    versions = {each.version for each in request.input.snapshots if each.location == location}
+    return versions.pop() if len(versions) == 1 else None
 
 
 def _input_locations(request: OutputRequest) -> set[str]:

@@ -36,6 +36,7 @@ from jobrunner.commit.lakehouse.directory import STAGING, TableDirectory
 from jobrunner.commit.lakehouse.keys import check_key, key_versions
 from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, delete_unused_segments, write_segment
 from jobrunner.commit.lakehouse.merges import check_merge, combine_footprints
+from jobrunner.commit.lakehouse.new_keys import check_keys_are_new
 from jobrunner.commit.manifest import (
     CommitRecord,
     Manifest,
@@ -268,6 +269,7 @@ class TableJob:
             check_key(record.key, snapshot, self.address)
             new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
             check_not_loaded(target, record.new_files, snapshot)
+            check_keys_are_new(target, layout, files, snapshot)
 
             table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
             write_record = partial(self.directory.put_new, self.record_path, msgspec.json.encode(table_record))

@@ -35,6 +35,7 @@ from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, extended_columns, resolve_for_destination
 from jobrunner.dataset.planning.loads import (
     failed_rows_return,
+    new_key,
     refuse_dependence_on_runs,
     refuse_lost_rows,
     skips_of_output,
@@ -138,7 +139,12 @@ class DeferredPlan:
         # An overwrite reads all files.
         if not per_run and mode != "overwrite":
             refuse_dependence_on_runs(output, merge_rule_of(graph.output_format), skips)
-        return replace(graph, skips_own_rows=bool(skips), failed_rows_return=failed_rows_return(root, skips))
+        return replace(
+            graph,
+            skips_own_rows=bool(skips),
+            new_key=new_key(skips) if mode == "append" and not per_run else (),
+            failed_rows_return=failed_rows_return(root, skips),
+        )
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
         root = self._with_submitted_sources(graph)

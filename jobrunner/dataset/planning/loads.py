@@ -19,7 +19,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Derivation
-from jobrunner.dataset.nodes import SkipExistingNode, output_of, provenance_of, reads_of
+from jobrunner.dataset.nodes import ProjectNode, ReadNode, SkipExistingNode, output_of, provenance_of, reads_of
 from jobrunner.dataset.plan import (
     InputRole,
     Node,
@@ -170,6 +170,24 @@ def skips_of_output(output: Node, is_output: Callable[[Provenance], bool]) -> li
     """Return each `skip_existing` whose table the job writes."""
     skips = (node for node in topological(output) if isinstance(node, SkipExistingNode))
     return [skip for skip in skips if is_output(provenance_of(skip.inputs[1]))]
+
+
+def new_key(skips: Sequence[Node]) -> tuple[str, ...]:
+    """Return the columns whose values the skips have found nowhere in the output, or () if they prove less."""
+    keys = {skip.uses[1].key.columns for skip in skips}
+    has_expressions = any(skip.uses[1].key.expressions for skip in skips)
+    table_nodes = (node for skip in skips for node in topological(skip.inputs[1]))
+    if len(keys) != 1 or has_expressions or not all(map(_has_whole_table, table_nodes)):
+        return ()
+    return keys.pop() or ()
+
+
+def _has_whole_table(node: Node) -> bool:
+    if isinstance(node, ReadNode):
+        return getattr(node.source.format, "query", None) is None
+    lineages = (edge.lineage for edge in edges_of(node))
+    origins = (named for lineage in lineages for named in lineage.named.items())
+    return isinstance(node, ProjectNode) and all(name == origin.column for name, origin in origins)
 
 
 def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) -> None:

@@ -220,6 +220,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float = 0.0
     max_error_rate: float | None = None  # The job fails if a larger fraction of a function's calls fail.
     skips_own_rows: bool = False  # A `skip_existing` reads the output.
+    new_key: tuple[str, ...] = ()  # Its columns, if an append must add only keys that the output lacks.
     failed_rows_return: bool = False  # That also makes the next run try all failed records again.
     min_rows: int = 0  # The job fails if it has fewer rows to write.
     resources: ResourceRequest = ResourceRequest()

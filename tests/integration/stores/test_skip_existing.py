@@ -202,3 +202,37 @@ def test_load_whose_calls_all_fail_records_nothing(inline: bool, tmp_path: Path)
         run(rows=100, failures=100)
     assert run(rows=100, failures=0).report.rows_inserted == 100
     assert run(rows=101, failures=100).report.rows_inserted == 1
+
+
+@pytest.mark.parametrize("earlier", [[0], []], ids=["existing", "new"])
+def test_overlapping_appends_write_no_key_twice(table: Table, earlier: list[int]) -> None:
+    done, write = table
+    append = partial(write, mode="append", inline=True)
+
+    def todo(*ids: int | None) -> jr.Dataset:
+        return jr.from_arrow(pa.table({"id": ids})).skip_existing(done.select("id"), on="id").materialize(inline=True)
+
+    if earlier:
+        append(todo(*earlier))
+    first, overlapping, disjoint = todo(1, 2, None), todo(2, 3), todo(4, 4, None)
+    append(first)
+    with pytest.raises(jr.JobrunnerError, match=r"has the key \{'id': '?2"):
+        append(overlapping)
+    append(disjoint)
+    assert done.sort("id").to_arrow(inline=True)["id"].to_pylist() == [*earlier, 1, 2, 4, 4, None, None]
+
+
+def test_overlap_is_found_in_a_partition_column(tmp_path: Path) -> None:
+    rows = jr.from_items([{"day": "monday", "n": 1}]).skip_existing(tmp_path / "done", on="day")
+    append = partial(rows.materialize(inline=True).write_delta, tmp_path / "done", mode="append", partition_by="day")
+    append(inline=True)
+    with pytest.raises(jr.JobrunnerError, match="monday"):
+        append(inline=True)
+
+
+def test_key_may_return_if_only_a_part_of_the_table_is_skipped(table: Table) -> None:
+    done, write = table
+    for model in (1, 2, 2):
+        todo = jr.from_items([{"id": 1, "model": model}]).skip_existing(done.filter(jr.col("model") == model), on="id")
+        write(todo, mode="append", inline=True)
+    assert done.count(inline=True) == 2

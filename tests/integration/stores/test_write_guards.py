@@ -161,7 +161,29 @@ def load_that_skips(arrival: Arrival) -> None:
     assert (ids_in("out"), ids_in("other")) == ([1, 2], [2])
 
 
-GUARDS = [concurrent_writer, repeated_job_id, trial, output_is_input, incremental_load, load_that_skips]
+def concurrent_writer_of_a_new_key(arrival: Arrival) -> None:
+    append("out", 1)
+    table = str(Path("out").absolute())
+    new = arrival.read_table("in").skip_existing(arrival.read_table("out"), on="id")
+
+    def interfere(row: dict[str, int]) -> bool:
+        append(table, row["id"])
+        return True
+
+    with pytest.raises(jr.JobrunnerError, match=r"another writer|only a merge"):
+        arrival.step(new.filter(interfere)).write_delta("out", mode="append")
+    assert ids_in("out").count(2) <= 1
+
+
+GUARDS = [
+    concurrent_writer,
+    concurrent_writer_of_a_new_key,
+    repeated_job_id,
+    trial,
+    output_is_input,
+    incremental_load,
+    load_that_skips,
+]
 
 
 @pytest.mark.parametrize("arrival", ARRIVALS)

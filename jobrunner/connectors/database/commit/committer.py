@@ -109,7 +109,9 @@ class DatabaseCommitter(OutputCommitter):
         if request.is_trial:
             mode = "error"
         table = resolve_table(address, table)
-        target = DatabaseTarget(address=address, table=table, mode=mode, merge=merge_rule_of(format))
+        target = DatabaseTarget(
+            address=address, table=table, mode=mode, merge=merge_rule_of(format), new_key=request.new_key
+        )
 
         columns = None
         if database_exists(address):

@@ -8,6 +8,7 @@ would need values for required columns even to update a row, and would consume a
 
 from collections.abc import Iterable, Sequence
 
+from jobrunner.commit.committer import key_conflict
 from jobrunner.connectors.database.address import quoted
 from jobrunner.connectors.database.commit.session import DatabaseSession, MergeSteps, column_list
 from jobrunner.connectors.database.writing.parts import RowBlock, TargetColumn
@@ -24,6 +25,26 @@ def key_terms(session: DatabaseSession, rule: MergeRule) -> list[str]:
     name = quoted("_".join([session.table.name, *rule.on]))
     create = f"CREATE UNIQUE INDEX {name} ON {session.table.sql} ({', '.join(map(quoted, rule.on))})"
     raise SpecError(f"on: {session.table} has no unique index on exactly {', '.join(rule.on)}; run: {create};")
+
+
+def check_keys_are_new(
+    session: DatabaseSession, key: Sequence[str], columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]
+) -> None:
+    """Raise SpecError if the table has the key of a row that is to be appended after `skip_existing`."""
+    if not set(key) <= {column.name for column in columns}:
+        return
+    new_rows = session.temporary_table.sql
+    session.run(f"CREATE TABLE {new_rows} AS SELECT {column_list(columns)} FROM {session.table.sql} LIMIT 0")
+    session.insert(session.temporary_table, columns, blocks)
+
+    session.exclude_other_jobs()
+    # Text compares as in a dataset, whatever the column's own equality ignores.
+    terms = ", ".join(f"CAST({quoted(name)} AS text)" for name in key)
+    not_null = " AND ".join(f"{quoted(name)} IS NOT NULL" for name in key)
+    common = f"SELECT {terms} FROM {new_rows} WHERE {not_null} INTERSECT SELECT {terms} FROM {session.table.sql}"
+    for values in session.run(f"{common} LIMIT 1"):
+        raise key_conflict(session.table, dict(zip(key, values, strict=True)))
+    session.run(f"DROP TABLE {new_rows}")
 
 
 class SqlMerge:

@@ -240,6 +240,9 @@ class PostgresSession(DatabaseSession):
         self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
         return self.columns()
 
+    def exclude_other_jobs(self) -> None:
+        self.run("SELECT pg_advisory_xact_lock(hashtext('jobrunner'), hashtext($1))", self.table.sql)
+
     def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None:
         self.check_replication()
         try:

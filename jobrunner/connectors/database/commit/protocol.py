@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.connectors.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
-from jobrunner.connectors.database.commit.merging import SqlMerge
+from jobrunner.connectors.database.commit.merging import SqlMerge, check_keys_are_new
 from jobrunner.connectors.database.commit.session import DatabaseSession, StagingArea
 from jobrunner.connectors.database.commit.sqlite import DirectoryStaging, SqliteSession
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
@@ -269,12 +269,17 @@ class DatabaseJob:
 
         if not nonempty_parts:
             return commit
-        blocks = (block for winner in nonempty_parts for block in self._blocks(staging, winner, columns))
+
+        def blocks() -> Iterator[RowBlock]:
+            return (block for winner in nonempty_parts for block in self._blocks(staging, winner, columns))
+
+        if target.new_key and existing_columns is not None:
+            check_keys_are_new(session, target.new_key, columns, blocks())
         if target.merge is None:
-            session.insert(self.table, columns, blocks)
+            session.insert(self.table, columns, blocks())
             return commit
 
-        rows = SqlMerge(session, target.merge, columns).apply(blocks)
+        rows = SqlMerge(session, target.merge, columns).apply(blocks())
         report = replace(commit.report, rows_inserted=rows.insert, rows_updated=rows.update, rows_deleted=rows.delete)
         merged = replace(commit, report=report)
         session.execute("UPDATE {jobs} SET record = $2 WHERE job = $1", self.job, msgspec.json.encode(merged).decode())

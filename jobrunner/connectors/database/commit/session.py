@@ -122,6 +122,9 @@ class DatabaseSession(ABC):
         Return None if there was no table to lock. If the table has appeared since, `create` raises a transient error.
         """
 
+    def exclude_other_jobs(self) -> None:  # noqa: B027 - SQLite has one writer anyway
+        """Wait for the transactions that have called this for the table. Unlike `lock`, it needs no privilege."""
+
     @abstractmethod
     def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None: ...
 
