@@ -242,6 +242,9 @@ def _streamed(connection: Any, statement: str) -> Iterator[DriverCursor]:
 
 
 def _duckdb_result(connection: Any, statement: str) -> DriverCursor:
+    # The package adds `sql` to the native class. A worker may have imported only the native `connect`.
+    importlib.import_module("duckdb")
+
     # A cursor would be a new session, without the schema, time zone and variables that the user has set.
     relation: DriverCursor = connection.sql(statement)
     for name, data_type, *_ in relation.description or ():

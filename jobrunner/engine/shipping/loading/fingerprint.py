@@ -269,13 +269,21 @@ def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | 
     )
 
 
+def reduce_native_function(value: Any) -> tuple[object, ...] | None:
+    """Refer by name to a function of nanobind, such as duckdb.connect, which cannot pickle itself."""
+    if type(value).__name__ != "nb_func":
+        return None
+    module = sys.modules.get(value.__module__)
+    return (getattr, (module, value.__name__)) if getattr(module, value.__name__, None) is value else None
+
+
 def _reduce_like_pickler(value: object) -> Any:
     if value is os.environ:
         return reduce_environment(value)
     if reducer := REDUCERS.get(type(value)):
         return reducer(value)
     # pydantic.validate_call needs its own reducer.
-    return reduce_validated_call(value) or value.__reduce_ex__(5)
+    return reduce_validated_call(value) or reduce_native_function(value) or value.__reduce_ex__(5)
 
 
 def reduce_environment(environment: object) -> tuple[object, ...]:

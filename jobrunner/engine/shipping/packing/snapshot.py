@@ -56,6 +56,7 @@ from jobrunner.engine.shipping.loading.fingerprint import (
     nested_code,
     operations,
     reduce_environment,
+    reduce_native_function,
     resolve_global,
 )
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
@@ -610,15 +611,11 @@ class _SnapshotPickler(CodePickler):
                     return restore.make_sentinel, (saved_module.name, value.__name__)
                 return _reduce_alias(value)
 
-        # The functions of nanobind, such as duckdb.connect, cannot pickle themselves.
-        if cls.__name__ == "nb_func" and getattr(sys.modules.get(value.__module__), value.__name__, None) is value:
-            return getattr, (sys.modules[value.__module__], value.__name__)
-
         if value is os.environ:
             return reduce_environment(value)
         if name := global_generator_name(value):
             return global_generator, (name,)
-        return reduce_validated_call(value) or super().reducer_override(value)
+        return reduce_validated_call(value) or reduce_native_function(value) or super().reducer_override(value)
 
 
 class _SizeLimitError(Exception):

@@ -210,3 +210,8 @@ def test_spellings_of_sqlalchemy_get_the_one_that_works() -> None:
         for spelling in [*objects, lambda: engine, lambda: connection]:
             with pytest.raises(jr.SpecError, match=r"create_engine\(url\)\.raw_connection\(\)"):
                 jr.read_database(spelling, "orders").count(inline=True)
+
+
+def test_native_function_that_connects_is_shipped() -> None:
+    rows = jr.read_database(partial(duckdb.connect, ":memory:"), query="SELECT range AS n FROM range(3)")
+    assert rows.count(masters=1) == 3
