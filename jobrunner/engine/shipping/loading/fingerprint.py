@@ -274,7 +274,8 @@ def reduce_native_function(value: Any) -> tuple[object, ...] | None:
     if type(value).__name__ != "nb_func":
         return None
     module = sys.modules.get(value.__module__)
-    return (getattr, (module, value.__name__)) if getattr(module, value.__name__, None) is value else None
+    name = value.__name__
+    return (getattr, (module, name)) if getattr(module, name, None) is value else None
 
 
 def _reduce_like_pickler(value: object) -> Any:
