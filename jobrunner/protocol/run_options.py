@@ -130,7 +130,17 @@ class ClusterClient(Protocol):
     def slots(self) -> int: ...
 
 
+@runtime_checkable
+class ClusterWithClient(Protocol):
+    """The interface of `LocalCluster`."""
+
+    @property
+    def client(self) -> ClusterClient: ...
+
+
 def _parse_cluster(name: str, value: object) -> str | ClusterClient:
+    if isinstance(value, ClusterWithClient):
+        value = value.client
     return value if isinstance(value, ClusterClient) else _parse_path(name, value)
 
 
@@ -334,7 +344,9 @@ class JobOptions(SchedulingOptions, total=False):
 class LaunchOptions(TypedDict, total=False):
     """Where a job runs: on an existing cluster, or on a temporary one of the given size."""
 
-    cluster: Annotated[str | PathLike[str] | ClusterClient | None, Option(OptionType(_parse_cluster))]
+    cluster: Annotated[
+        str | PathLike[str] | ClusterClient | ClusterWithClient | None, Option(OptionType(_parse_cluster))
+    ]
     ray: Annotated[
         bool | str,
         Option(
@@ -371,7 +383,7 @@ class RunOptions(SubmitOptions, LaunchOptions):
     `configure` sets defaults for "Where" and "Tasks". By default, a job runs on a temporary cluster on this machine.
 
     Where:
-        - `cluster`: A running cluster, as its directory, "host:port,..." or a `Client`.
+        - `cluster`: A running cluster, as its directory, "host:port,...", a `Client` or a `LocalCluster`.
         - `ray`: True runs on the program's Ray, the local one, or else a new one. "head:6379" names another.
         - `inline`: Run all tasks in this process, one at a time, so that `breakpoint()` and profilers work.
         - `masters`, `workers`, `slots`: The size of the temporary cluster. By default it has three masters, and one

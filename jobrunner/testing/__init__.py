@@ -8,6 +8,7 @@
 
     with LocalCluster(masters=3, workers=2) as cluster:
         handle = cluster.client.submit(job, input="books/", output=tmp_path / "counts")
+        cluster.wait_for_tasks(handle, 2)
         cluster.kill_leader()
         handle.wait()
 

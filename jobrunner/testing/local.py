@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.handle import ENDED, JobHandle
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
 from jobrunner.protocol.status import ClusterInfo
@@ -23,16 +24,21 @@ from jobrunner.support.system.portability import descendants, send_signal
 # Total for all daemons, since many tools truncate the output of failed tests.
 _LOGS_BYTES_MAX = 8_000
 
+_ELECTION_WAIT_S = 60
+_POLL_S = 0.05
+
 
 class LocalCluster:
     """A cluster of real processes on this machine. Leaving the `with` block stops it and deletes its files.
 
         with LocalCluster(masters=3, workers=2) as cluster:
             handle = cluster.client.submit(job, input="books/", output=tmp_path / "counts")
+            cluster.wait_for_tasks(handle, 2)
             cluster.kill_worker()
             cluster.kill_leader()
             handle.wait()
 
+    `Job.run` and datasets accept it as `cluster=`.
     Killed processes are restarted only by `start_missing`. To debug a failing test, print `cluster.logs()`.
 
     Args:
@@ -115,11 +121,44 @@ class LocalCluster:
         return self.client.cluster()
 
     def leader(self) -> Daemon:
-        """Wait for a leader and return its daemon. Raises Unavailable if none is elected in time."""
-        info = self.status()
-        if info.leader is None:
-            raise Unavailable("there is no leader")
-        return self._cluster.master(info.leader)
+        """Return the leader's daemon, waiting through an election. Raises Unavailable if that takes over a minute."""
+        deadline = time.monotonic() + _ELECTION_WAIT_S
+        while time.monotonic() < deadline:
+            with suppress(Unavailable):
+                leader_id = self.status().leader
+                # A follower may still name a leader that was just killed.
+                if leader_id is not None and (leader := self._cluster.master(leader_id)).alive:
+                    return leader
+            time.sleep(_POLL_S)
+        raise Unavailable(f"no leader was elected within {_ELECTION_WAIT_S} s; a majority of the masters must run")
+
+    def wait_for_tasks(self, handle: JobHandle, count: int, *, stage: str | None = None, timeout: float = 60) -> None:
+        """Wait until a job is under way, so that the next fault hits it in the middle.
+
+        Args:
+            handle: The job, as `client.submit` returns it.
+            count: How many of its map and reduce tasks must have finished.
+            stage: Count only the tasks of the stage with this name in `handle.status().stages`, such as "reduce".
+            timeout: The longest wait, in seconds.
+
+        Raises:
+            SpecError: The job has no such stage.
+            AssertionError: The job has ended, so a fault would prove nothing.
+            TimeoutError: The tasks did not finish in time.
+        """
+
+        def is_under_way() -> bool:
+            status = handle.status()
+            stages = [each for each in status.stages if stage in (None, each.name)]
+            if not stages:
+                names = ", ".join(each.name for each in status.stages)
+                raise SpecError(f"the job has no stage {stage!r}; its stages are {names}")
+            if status.state in ENDED:
+                reason = status.error.message if status.error else "give it more input, or let its later tasks wait"
+                raise AssertionError(f"job {handle.id} has already ended ({status.state}): {reason}")
+            return sum(each.done for each in stages) >= count
+
+        wait_until(is_under_way, timeout_s=timeout, what=f"the end of {count} tasks of job {handle.id}")
 
     @property
     def _cluster(self) -> ClusterDir:
@@ -148,7 +187,7 @@ class LocalCluster:
         return self._signal_daemon(self._cluster.master(master_id), signal.SIGKILL)
 
     def kill_leader(self) -> int:
-        """Kill the leader with SIGKILL. Return its master id."""
+        """Kill the leader with SIGKILL, waiting for one if necessary. Return its master id."""
         leader = self.leader()
         self._signal_daemon(leader, signal.SIGKILL)
         return leader.id
