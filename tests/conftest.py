@@ -183,8 +183,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Any:
     """Fork the daemons and commands of the long tests and their fixtures. The quick tests start them as users do."""
-    directory = item.path.relative_to(Path(__file__).parent).parts[0]
-    if directory in ("unit", "smoke") or item.get_closest_marker("fresh_interpreters"):
+    directories = item.path.relative_to(Path(__file__).parents[1]).parts[:2]
+    if {"examples", "unit", "smoke"}.intersection(directories) or item.get_closest_marker("fresh_interpreters"):
         return (yield)
     from tests.support.preloading.client import forked_starts
 

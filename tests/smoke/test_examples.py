@@ -89,7 +89,10 @@ PRINTED = {
 }
 
 
-@pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda example: example.name)
+SCRIPTS = sorted(path for path in (ROOT / "examples").glob("*.py") if not path.name.startswith("test_"))
+
+
+@pytest.mark.parametrize("example", SCRIPTS, ids=lambda example: example.name)
 @pytest.mark.long
 @pytest.mark.ci_cases("access_log.py", "fails_on_purpose.py", "nightly_load.py")
 def test_commands_in_example_header_work(

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.timeout(900)
 # These pages start clusters or install packages, for features that have tests of their own.
 SLOW_PAGES = (
     "configuration", "deploy", "loads", "locks", "migrating", "monitoring", "operations", "project", "rest", "resume",
-    "security", "sharing", "web",
+    "security", "sharing", "testing", "web",
 )  # fmt: skip
 CASES = [
     pytest.param(page, id=page.name, marks=pytest.mark.extended if page.stem in SLOW_PAGES else ())
