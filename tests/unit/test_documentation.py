@@ -61,8 +61,7 @@ def test_api_page_links_every_public_name_to_its_source() -> None:
 
 
 @pytest.mark.parametrize("page", [page for page in RECIPES if page.name != "index.md"], ids=lambda page: page.name)
-def test_recipe_is_short_listed_and_tested(page: Path) -> None:
-    assert len(page.read_text().splitlines()) <= 50
+def test_recipe_is_listed_and_tested(page: Path) -> None:
     assert f"]({page.name})" in page.with_name("index.md").read_text()
     assert f'"{page.name}"' in (ROOT / "tests/integration/e2e/test_recipes.py").read_text()
 

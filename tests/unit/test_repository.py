@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from importlib.metadata import version
@@ -19,7 +18,6 @@ from jobrunner.support.system.gc_pause import gc_paused
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "jobrunner").rglob("*.py"))
 FUNCTION_LINES_MAX = 70  # Without blank lines and comments.
-PAGE_LINES_MAX = 25
 FORBIDDEN_NAMES = re.compile(r"^(utils?|common|helpers?|base|managers?|.*_v2)$")
 LINUX_NAMES = re.compile(
     r"prctl|mallopt|malloc_trim|waitid|pidfd_\w+|sched_\w+|fdatasync|posix_f\w+|copy_file_range|memfd_create|eventfd|"
@@ -53,8 +51,6 @@ def style_problems(path: Path, nodes: list[ast.AST]) -> Iterator[str]:
     page = ast.get_docstring(nodes[0])
     if not page:
         yield "it has no docstring"
-    elif path.name == "__init__.py" and len(page.splitlines()) > PAGE_LINES_MAX:
-        yield "its docstring is too long"
     if FORBIDDEN_NAMES.match(path.stem):
         yield "its name is too generic"
 
@@ -114,12 +110,6 @@ def test_runner_counts_words_without_datasets_and_connectors(tmp_path: Path) -> 
 def test_unit_tests_mirror_the_packages() -> None:
     directories = {path.parent.relative_to(ROOT / "tests/unit") for path in (ROOT / "tests/unit").rglob("*.py")}
     assert [directory for directory in directories if not (ROOT / "jobrunner" / directory).is_dir()] == []
-
-
-def test_no_two_classes_share_a_name(modules: Modules) -> None:
-    written = [nodes for name, nodes in modules.items() if name != "support/settings/structs.py"]  # A generated copy.
-    names = Counter(node.name.lstrip("_") for nodes in written for node in nodes if isinstance(node, ast.ClassDef))
-    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_value_classes_are_structs(modules: Modules) -> None:

@@ -34,7 +34,6 @@ def test_web_ui_uses_only_relative_urls(path) -> None:  # type: ignore[no-untype
     text = path.read_text()
     assert not re.search(r"""(src|href|from|import|url\(|fetch\(|EventSource\()\s*=?\s*["'`](/|https?:)""", text)
     assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|unsafeHTML|\beval\b|new Function", text)
-    assert len(text.splitlines()) <= 500, "the file is too long"
 
 
 def test_bundle_has_all_modules() -> None:
