@@ -5,6 +5,8 @@ python .ci/generate_settings.py        run it in the repository's root; a test c
 
 import inspect
 import json
+import os
+import re
 from pathlib import Path
 from typing import Literal, get_args, get_origin
 
@@ -59,6 +61,7 @@ _PAGE_HEAD = """\
 
 Name a setting by its section and key, as in `--set output.compression=gzip`. [Configuration](configuration.md) shows
 the other ways to set one, and which ones you are most likely to need. An invalid value is refused with the valid range.
+A setting that a guide explains is [stable](../stability.md), and links to that guide. The others are provisional.
 
 <!-- Do not edit: `python .ci/generate_settings.py` writes this page from jobrunner/support/settings/models.py. -->"""
 _READABLE_UNITS = {  # For each unit of a setting, the larger ones with their sizes, largest first.
@@ -102,16 +105,37 @@ def _page_text() -> str:
     sections = _sections()
     sections["queues.NAME"] = QueueSection.model_fields
     sections["notify.NAME"] = SinkSection.model_fields
+    guides = _guides()
     lines = [_PAGE_HEAD]
     for section, fields in sections.items():
-        lines += ["", f"## {section}", "", "| Setting | Default | Meaning |", "|---|---|---|"]
+        lines += ["", f"## {section}", "", "| Setting | Default | Meaning | Status |", "|---|---|---|---|"]
         for name, field in fields.items():
             default = _page_default(name, field.default)
             meaning = field.description
             if field.annotation not in (int, float, str, bool):
                 meaning = f"{meaning}; {allowed_values(name, field)}"
-            lines.append(f"| `{section}.{name}` | {default} | {meaning} |")
+            lines.append(f"| `{section}.{name}` | {default} | {meaning} | {_status(section, name, guides)} |")
     return "\n".join([*lines, ""])
+
+
+def _guides() -> dict[str, str]:
+    """Return the text of each page for users, by its path from the page of settings. The reference comes first."""
+    docs = Path(__file__).parents[1] / "docs"
+    pages = [*sorted(docs.glob("reference/*.md")), *sorted(docs.rglob("*.md"))]
+    guides = (page for page in pages if page.name not in ("settings.md", "architecture.md", "tested.md"))
+    return {os.path.relpath(page, docs / "reference"): page.read_text() for page in guides}
+
+
+def _status(section: str, name: str, guides: dict[str, str]) -> str:
+    """Link to the first guide that names a setting: in full, as a variable, or in its section of a TOML file."""
+    prefix = section.replace(".NAME", r"\.\w+")
+    mention = re.compile(
+        rf"\b{prefix}\.{name}\b|_{section.upper()}__{name.upper()}\b|\[{prefix}\].*\n(\w.*\n)*{name} ="
+    )
+    return next(
+        (f"[stable]({path})" for path, text in guides.items() if name in text.lower() and mention.search(text)),
+        "provisional",
+    )
 
 
 def _page_default(name: str, value: object) -> str:

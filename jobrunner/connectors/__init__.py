@@ -3,7 +3,7 @@
     format.open_source() ─► DataSource ─► TableScan ─► ScanSelection ─► splits
     format.open_sink()   ─► TableSink  ─► LakehouseTable ─► TableSnapshot ─► commit
 
-`jobrunner.testing.check_table_commits` tests a sink. These connectors are built in:
+`jobrunner.testing.check_table_commits` tests a sink. The interface is provisional. These connectors are built in:
 
     delta/, iceberg/                        tables with versions
     database/                               PostgreSQL and SQLite with their committer, and reading through any driver
