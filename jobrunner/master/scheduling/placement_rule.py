@@ -38,6 +38,7 @@ _DENIED_MACHINES_MAX = 2
 
 class TaskFailures(msgspec.Struct):
     failed_at: float
+    # To blame if the task succeeds elsewhere. Unlike the replicated places, a session ends when its worker restarts.
     sessions: set[SessionId] = msgspec.field(default_factory=set)
     count: int = 0
 
@@ -108,6 +109,7 @@ class _Constraints(msgspec.Struct, frozen=True):
 class _Ruling(msgspec.Struct, frozen=True):
     slot: SlotKind
     excluded: Set[SessionId]
+    last_resort: tuple[SessionId, ...] = ()  # The allowed workers, if all of them are avoided for their health.
 
 
 class PlacementRule:
@@ -139,12 +141,15 @@ class PlacementRule:
 
         If all the others are avoided for their health, that avoidance ends, because the task depends on them.
         """
-        if self._health.avoids_any or is_retry(job, stage, partition):
-            return self._ruling(job, stage, partition).excluded
-        return barred_workers(job, stage, partition)
+        if not (self._health.avoids_any or is_retry(job, stage, partition)):
+            return barred_workers(job, stage, partition)
+
+        ruling = self._ruling(job, stage, partition)
+        self._health.release(ruling.last_resort)
+        return ruling.excluded
 
     def slot_for(self, job: JobRecord, stage: StageRecord, partition: int) -> SlotKind:
-        """Return the kind of slot in which this task may run now."""
+        """Return the kind of slot in which this task may run now. Unlike `excluded`, it ends no avoidance."""
         return self._ruling(job, stage, partition).slot
 
     def slot_with_access(self, job: JobRecord, request: ResourceRequest) -> SlotKind:
@@ -206,9 +211,8 @@ class PlacementRule:
             if allowed or self._may_be_provided(slot):
                 break
 
-        if all(map(self._health.is_avoided, allowed)):
-            self._health.release(allowed)
-        return _Ruling(slot, excluded=live.keys() - allowed)
+        last_resort = tuple(allowed) if all(map(self._health.is_avoided, allowed)) else ()
+        return _Ruling(slot, excluded=live.keys() - allowed, last_resort=last_resort)
 
     def _can_run(self, task: _Constraints, id: SessionId) -> bool:
         """Return whether a worker could run the task once it is idle."""
