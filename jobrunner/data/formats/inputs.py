@@ -51,6 +51,7 @@ from jobrunner.data.storage.urls import compression_of, is_local, shown_url
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.file_counts import SKIPPED_FILES
 from jobrunner.support.spec.plan_values import (
     UNSIZED,
     FileRange,
@@ -219,6 +220,12 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
 
 def planning_of(context: ReadContext) -> ReadPlanning:
     return context._planning
+
+
+def count_skipped_files(context: ReadContext, count: int) -> None:
+    """Count files that a join's keys rule out. Of the tasks that share a file, the one with its first part does."""
+    if count:
+        context.counters[SKIPPED_FILES] = context.counters.get(SKIPPED_FILES, 0) + count
 
 
 def with_planning(context: ReadContext, **changes: object) -> ReadContext:

@@ -24,6 +24,7 @@ from jobrunner.data.formats.inputs import (
     ReadContext,
     RecordReader,
     ScanWork,
+    count_skipped_files,
     open_range,
     open_split,
     overrides,
@@ -112,7 +113,7 @@ class _NarrowedFileSource(ListedFileSource):
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         if self._is_excluded(byte_range):
             if byte_range.start == 0:
-                planning_of(byte_range.context).hints.skipped_files += 1
+                count_skipped_files(byte_range.context, 1)
             return _NoRecords()
 
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)

@@ -35,7 +35,7 @@ from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, combine_digests
 from jobrunner.support.errors import TaskError
-from jobrunner.support.spec.file_counts import SKIPPED_FILES, UNDECODABLE, count_file
+from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
 from jobrunner.support.spec.plan_values import FileRange, InputFile, OpaqueSplit, PlannedInput, ShufflePlan
 
 
@@ -83,10 +83,7 @@ class SplitInput:
         )
 
     def counters(self, records: int) -> dict[str, int]:
-        counters = {"input.records": records, "input.bytes": self.bytes, **self._counters}
-        if skipped_files := self._task.scan_hints.skipped_files:
-            counters[SKIPPED_FILES] = skipped_files
-        return counters
+        return {"input.records": records, "input.bytes": self.bytes, **self._counters}
 
     def undecodable_lines(self) -> dict[str, int]:
         self._count_undecodable()

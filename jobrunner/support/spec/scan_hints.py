@@ -11,12 +11,9 @@ if TYPE_CHECKING:
 class ScanHints(msgspec.Struct):
     """Optional optimizations for a scan. A reader may ignore them.
 
-    key_ranges:    A join discards the rows outside any of these ranges, so they need not be read.
-    encoded:       The text columns that the reader may return dictionary-encoded.
-    skipped_files: The reader's count of the files that it did not open, because of `key_ranges`. Of the tasks that
-                   share a file, the one with its first part counts it.
+    key_ranges: A join discards the rows outside any of these ranges, so they need not be read.
+    encoded:    The text columns that the reader may return dictionary-encoded.
     """
 
     key_ranges: "tuple[KeyRange, ...]" = ()
     encoded: tuple[str, ...] = ()
-    skipped_files: int = 0

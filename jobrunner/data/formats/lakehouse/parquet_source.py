@@ -57,7 +57,7 @@ class ParquetTableSource(TableSource):
         # It imports pyarrow.
         from jobrunner.data.formats.lakehouse.scan import read_split
 
-        return read_split(split.data, planning_of(context).hints)
+        return read_split(split.data, context)
 
     def data_files(self, address: TableAddress, context: ReadContext) -> tuple[ParquetSnapshot, SnapshotScan]:
         """Return the snapshot that the job reads and its files (only new files if incremental). Raises SpecError."""

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, text_scalar
 from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
 from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, with_fields
-from jobrunner.data.formats.inputs import InputSplit, ReadContext
+from jobrunner.data.formats.inputs import InputSplit, ReadContext, count_skipped_files, planning_of
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, map_fields
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
@@ -207,24 +207,25 @@ def plan_splits(
 # --- in a task -------------------------------------------------------------------------------------------------------
 
 
-def read_split(data: bytes, hints: ScanHints) -> Iterator[pa.RecordBatch]:
-    return _read(msgspec.msgpack.decode(data, type=_ScanSplit), hints)
+def read_split(data: bytes, context: ReadContext) -> Iterator[pa.RecordBatch]:
+    return _read(msgspec.msgpack.decode(data, type=_ScanSplit), context)
 
 
 def read_scan(scan: SnapshotScan) -> Iterator[pa.RecordBatch]:
     """Yield the rows that are not deleted, with the scan's schema. Raises SpecError, BadInput, OSError."""
     scan.check_decodable()
-    return _read(_ScanSplit(scan), ScanHints())
+    return _read(_ScanSplit(scan), ReadContext())
 
 
-def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
+def _read(split: _ScanSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
+    hints = planning_of(context).hints
     fields = list(split.scan.stored_schema)
     files = split.scan.files
     for key_range in hints.key_ranges:
         kind = split.scan.stored_schema.field(key_range.column).type
         files = [file for file in files if not _is_partition_outside(file, key_range, kind)]
     if split.shard == 0:
-        hints.skipped_files += len(split.scan.files) - len(files)
+        count_skipped_files(context, len(split.scan.files) - len(files))
 
     with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
