@@ -76,7 +76,7 @@ _PLAN_IGNORED = {
 }  # fmt: skip
 _STAGE_IGNORED = {
     "resources", "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
-    "first_part", "balancing",
+    "first_part", "balancing", "regroup_writers",
 }  # fmt: skip
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",
@@ -448,10 +448,9 @@ def _limit_parts(parts: dict[str, str]) -> dict[str, str]:
 def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:
     shuffle = stage.shuffle
     fields = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
-    writers = fields.pop("regroup_writers")
     parts = {
         "the place of the stage in the job": digest(fields),
-        "the number of writers": digest(writers),
+        "the number of writers": digest(stage.regroup_writers),
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.range_bounds, shuffle.sort_values),
     }
@@ -473,6 +472,9 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
     for name, output in outputs.items():
         if stage.has_results and name in (stage.output, *plan.named_outputs):
             format = describe_format(output.format)
+            # Only the commit uses this version, and other writers change it.
+            if hasattr(format.get("target"), "skipped_version"):
+                format = format | {"target": replace(format["target"], skipped_version=None)}
             parts[f"an option of output {name}"] = digest(
                 format, output.extension, output.is_printed, bool(plan.outputs), output.schema
             )
