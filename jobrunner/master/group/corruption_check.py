@@ -12,15 +12,16 @@ The state is hashed in parts of bounded size, so that no check blocks a master f
     all state other than jobs ─► job ─► job ─► ...      a part has about PART_ROWS rows (tasks, locks, keys, ...)
 
 A new field is hashed automatically. One that may differ between healthy masters, such as a cache, must be private or
-excluded here. Blobs are represented by their hashes. corruption_monitor.py does the I/O.
+excluded here. The exceptions are `blobs`, of which only the names are hashed, and the index `assigned`, of which only
+the tokens of each session are. corruption_monitor.py does the I/O.
 """
 
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from itertools import islice
-from typing import NamedTuple
+from itertools import chain, islice, repeat
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -31,7 +32,7 @@ from jobrunner.master.state.tasks import TASK_COLUMNS, StageRecord
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.errors import CorruptData
-from jobrunner.support.ids import JobId, MemberId
+from jobrunner.support.ids import ClientId, JobId, MemberId
 
 # Encoding this many rows takes about a millisecond.
 PART_ROWS = 2048
@@ -125,9 +126,9 @@ def _blocks(state: MasterState, source: str) -> Iterator[_HashBlock]:
     yield _HashBlock(1, _CLUSTER_COST, lambda first, last: _cluster_fields(state))
     yield _block(service.clients.live.items(), _ITEM_COST)
     yield _block(service.names.locks.items(), _LOCK_COST)
-    yield _block(service.names.of_client.items(), _LOCK_COST)
+    yield _block_by_client(service.names.of_client)
     yield _block(service.keys.items.items(), _ITEM_COST)
-    yield _block(service.keys.of_client.items(), _LOCK_COST)
+    yield _block_by_client(service.keys.of_client)
     yield _block(service.keys.history, _ITEM_COST)
     yield _block(state.event_log.events, _EVENT_COST)
 
@@ -135,6 +136,16 @@ def _blocks(state: MasterState, source: str) -> Iterator[_HashBlock]:
 def _block(rows: Collection[object], cost: int) -> _HashBlock:
     """Build a block from its rows. Order is significant, because `apply_entry` depends on it for some dicts."""
     return _HashBlock(len(rows), cost, lambda first, last: list(islice(rows, first, last)))
+
+
+def _block_by_client(tables: Mapping[ClientId, Mapping[Any, object]]) -> _HashBlock:
+    """Build a block with a row for each entry, since one client may own nearly all of them."""
+
+    def values(first: int, last: int) -> object:
+        rows = chain.from_iterable(zip(repeat(client), table.items()) for client, table in tables.items())
+        return list(islice(rows, first, last))
+
+    return _HashBlock(sum(map(len, tables.values())), _LOCK_COST, values)
 
 
 def _cluster_fields(state: MasterState) -> object:
