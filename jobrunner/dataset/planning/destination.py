@@ -40,6 +40,7 @@ from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.planning_cache import cached_for_planning
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import columns_in
@@ -70,7 +71,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     if not has_files or not isinstance(table, TransactionalFormat):
         return resolve(root, settings)
 
-    types = _existing_columns(url, table).types
+    types = dict(_existing_columns(url, table).types)
     rule = merge_rule_of(table)
     delete_if = rule.delete_if if rule else None
     types_to_parse = {
@@ -266,7 +267,8 @@ def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) 
 
 
 def _existing_columns(url: str, table: TransactionalFormat) -> ExistingColumns:
-    return table_committer(table).existing_columns(OutputRequest(url, "error", format=table))
+    request = OutputRequest(url, "error", format=table)
+    return cached_for_planning(repr((url, table)), partial(table_committer(table).existing_columns, request))
 
 
 def _with_path_types(node: nodes.ReadNode, source: BuiltInJsonSource, expected: ExpectedColumns) -> InputFormat:
