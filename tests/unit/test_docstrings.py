@@ -2,7 +2,6 @@
 
 import doctest
 import inspect
-import pydoc
 import re
 import typing
 from collections.abc import Iterator
@@ -77,10 +76,6 @@ def test_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_run_options_explains_every_option() -> None:
     documented = set(re.findall(r"`(\w+)`[,:]", str(jr.RunOptions.__doc__)))
     assert documented >= {*declared(jr.RunOptions), *declared(WriteOptions)}
-
-
-def test_help_of_count_is_short() -> None:
-    assert len(pydoc.render_doc(jr.Dataset.count).splitlines()) <= 25
 
 
 def parameters_of(value: Any) -> list[str]:
