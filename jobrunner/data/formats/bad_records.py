@@ -65,7 +65,6 @@ class BadRecords:
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
         self.plan = plan
         self.store: Callable[[list[dict[str, str]]], None] = lambda rows: None
-        self.suspects_gpu = False  # See `Start.suspects_gpu`.
         self._quiet = quiet
         self.counters: dict[str, int] = {}
         self.by_file: dict[str, int] = {}  # The number of bad records, by file URL.

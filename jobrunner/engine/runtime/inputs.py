@@ -274,3 +274,10 @@ def _read_rows(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Itera
 
 def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
     return chain.from_iterable(map(pairs_of, _read_rows(runs, progress)))
+
+
+def new_task(run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> Task:
+    """Return the context in which a map or reduce attempt calls the user's functions."""
+    task = Task(run.start.attempt, plan.params, f"{run.scratch}/user", on_progress=progress, plan=plan)
+    task.suspects_gpu = run.start.suspects_gpu
+    return task

@@ -25,7 +25,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.adapters import InputReader, map_results
-from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input
+from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input, new_task
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
@@ -54,7 +54,7 @@ def run_map(
     failpoint("map.start")
     stage = plan.stage(run.start.attempt.stage)
     stopwatch.begin("fetch" if run.outputs else "map")
-    task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
+    task = new_task(run, plan, progress)
 
     # Each of the job's inputs has its own map function.
     if code.maps and stage.reads_splits:
@@ -91,7 +91,6 @@ def _open_input(
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
-    bad.suspects_gpu = run.start.suspects_gpu
     input_digest = 0
     if run.outputs:  # The outputs of earlier stages that this attempt reads.
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)

@@ -242,7 +242,7 @@ class ErrorGuard:
             self._suspect_gpu()
 
     def _suspect_gpu(self) -> None:
-        if self._bad_records.suspects_gpu:
+        if self._task.suspects_gpu:
             raise TaskError(f"the GPU may be broken, because {self.policy.name} keeps failing: {self._counts.reason}")
 
     def _settle_suspended(self) -> ResultGroups:

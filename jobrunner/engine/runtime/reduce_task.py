@@ -24,7 +24,7 @@ from jobrunner.engine.functions.user_function import BadPair, function_name, pre
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input
+from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input, new_task
 from jobrunner.engine.runtime.outputs import open_outputs
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
@@ -66,7 +66,7 @@ def run_reduce(
     failpoint("reduce.start")
     stopwatch.begin("fetch")
     scratch = Path(run.scratch)
-    task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress, plan=plan)
+    task = new_task(run, plan, progress)
     stage = plan.stage(run.start.attempt.stage)
     try:
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
@@ -76,7 +76,6 @@ def run_reduce(
             if stage.is_side:
                 return _write_side_partition(run, plan, task, fetched)
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
-            reducer.bad.suspects_gpu = run.start.suspects_gpu
             return write_results(run, plan, code, reducer, fetched.input_digest)
     finally:
         empty_directory(run.scratch)
