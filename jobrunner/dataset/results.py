@@ -355,17 +355,20 @@ def _lossless_format(plan: ResolvedPlan) -> Arrow:
 def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> Provenance:
     """Return what later writes must know about the input of `Runs.materialize`. Call it before the job runs."""
     # Unlike the stages, the plan has the table of a `skip_existing` whether or not that exists.
-    identity = set(provenance_of(root).identity)
+    planned = provenance_of(root)
+    identity = set(planned.identity)
     identity.update(f"{name}={value}" for name, value in dict(options.get("params") or {}).items())
 
     # A scan need not report its version, so the current one is recorded too.
     scanned = compiled.graph.provenance()
     snapshots = [*scanned.snapshots, *scanned.latest_versions()]
     by_version = {(snapshot.location, snapshot.version): snapshot for snapshot in snapshots}
+    missing_tables = [table for table in planned.tables if table not in scanned.tables]
     return Provenance(
         identity=tuple(sorted(identity)),
         snapshots=tuple(by_version.values()),
         unknown_versions=scanned.unknown_versions,
+        missing_tables=(*planned.missing_tables, *missing_tables),
     )
 
 

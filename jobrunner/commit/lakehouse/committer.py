@@ -381,6 +381,9 @@ def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> Tabl
 
 
 def _only_version_read(location: str, request: OutputRequest) -> int | None:
+    """Return the version of a table that all reads have seen, or None if that is not certain."""
+    if request.input.missing_tables or location in request.input.unknown_versions:
+        return None
     versions = {each.version for each in request.input.snapshots if each.location == location}
     return versions.pop() if len(versions) == 1 else None
 

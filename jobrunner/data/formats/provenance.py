@@ -28,6 +28,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
         tables: The tables that the job reads. A job that overwrites one requires it to stay unchanged.
         snapshots: The versions of tables that were read. Later versions count as the work of another writer.
         unknown_versions: The locations of tables that an earlier run has read, at a version that was not recorded.
+        missing_tables: The tables of `skip_existing` that did not exist when an earlier job looked for them.
         relations: For a database, its URL if that is known, and the SQL of the table or query.
     """
 
@@ -36,6 +37,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     tables: tuple[VersionedTable, ...] = ()
     snapshots: tuple[TableVersion, ...] = ()
     unknown_versions: tuple[str, ...] = ()
+    missing_tables: tuple[VersionedTable, ...] = ()
     relations: tuple[tuple[str | None, str], ...] = ()
 
     def latest_versions(self) -> list[TableVersion]:

@@ -236,3 +236,23 @@ def test_key_may_return_if_only_a_part_of_the_table_is_skipped(table: Table) -> 
         todo = jr.from_items([{"id": 1, "model": model}]).skip_existing(done.filter(jr.col("model") == model), on="id")
         write(todo, mode="append", inline=True)
     assert done.count(inline=True) == 2
+
+
+def test_rows_that_an_earlier_run_has_stored_are_not_appended_twice(tmp_path: Path) -> None:
+    def run() -> None:
+        todo = jr.from_items([{"id": 1}]).skip_existing(tmp_path / "done", on="id")
+        stored = todo.materialize(output=tmp_path / "stored", job_id="monday", inline=True)
+        stored.write_delta(tmp_path / "done", mode="append", inline=True)
+
+    jr.from_items([{"id": 0}]).write_delta(tmp_path / "done", inline=True)
+    run()
+    with pytest.raises(jr.JobrunnerError, match="has the key"):
+        run()
+
+
+def test_later_read_does_not_hide_that_the_table_was_missing(tmp_path: Path) -> None:
+    todo = jr.from_items([{"id": 1}]).skip_existing(tmp_path / "done", on="id").materialize(inline=True)
+    append = partial(todo.write_delta, tmp_path / "done", mode="append", inline=True)
+    append()
+    with pytest.raises(jr.JobrunnerError, match="has the key"):
+        append(checks={"negative": jr.read_delta(tmp_path / "done").filter(jr.col("id") < 0)})
