@@ -287,5 +287,6 @@ def key_conflict(table: object, key: Mapping[str, object]) -> SpecError:
     """Return the error for an append that violates `OutputRequest.new_key`."""
     return SpecError(
         f"{table} has the key {dict(key)!r:.200}, which skip_existing() took for new, so another writer may have added "
-        'it meanwhile; run the job again, or use mode="merge"'
+        'it meanwhile; run the job again, or use mode="merge". If there is no other writer, a later step or the '
+        "column's type changes the key: give it its stored value before skip_existing()"
     )

@@ -256,3 +256,22 @@ def test_later_read_does_not_hide_that_the_table_was_missing(tmp_path: Path) -> 
     append()
     with pytest.raises(jr.JobrunnerError, match="has the key"):
         append(checks={"negative": jr.read_delta(tmp_path / "done").filter(jr.col("id") < 0)})
+
+
+@pytest.mark.extended
+def test_new_keys_need_no_further_privilege_and_ignore_the_collation() -> None:
+    psycopg = pytest.importorskip("psycopg")
+    with postgres() as server, psycopg.connect(server.url, autocommit=True) as admin:
+        admin.execute("""
+            CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+            CREATE TABLE done (id text COLLATE any_case, label int);
+            CREATE ROLE loader LOGIN;
+            REVOKE TEMPORARY ON DATABASE postgres FROM public;
+            GRANT CREATE ON SCHEMA public TO loader;
+            GRANT SELECT, INSERT ON done TO loader""")
+        url = server.url.replace("postgres@", "loader@")
+        done = jr.read_database(url, "done")
+        for id in "aAa":
+            todo = jr.from_items([{"id": id, "label": 1}]).skip_existing(done, on="id")
+            todo.write_database(url, "done", mode="append", inline=True)
+        assert sorted(admin.execute("SELECT id FROM done")) == [("A",), ("a",)]

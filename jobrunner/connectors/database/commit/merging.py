@@ -33,13 +33,13 @@ def check_keys_are_new(
     """Raise SpecError if the table has the key of a row that is to be appended after `skip_existing`."""
     if not set(key) <= {column.name for column in columns}:
         return
-    new_rows = session.temporary_table.sql
-    session.run(f"CREATE TABLE {new_rows} AS SELECT {column_list(columns)} FROM {session.table.sql} LIMIT 0")
-    session.insert(session.temporary_table, columns, blocks)
+    scratch_table = session.create_scratch_table(columns)
+    session.insert(scratch_table, columns, blocks)
+    new_rows = scratch_table.sql
 
     session.exclude_other_jobs()
     # Text compares as in a dataset, whatever the column's own equality ignores.
-    terms = ", ".join(f"CAST({quoted(name)} AS text)" for name in key)
+    terms = ", ".join(f"CAST({quoted(name)} AS text) COLLATE {session.binary_collation}" for name in key)
     not_null = " AND ".join(f"{quoted(name)} IS NOT NULL" for name in key)
     common = f"SELECT {terms} FROM {new_rows} WHERE {not_null} INTERSECT SELECT {terms} FROM {session.table.sql}"
     for values in session.run(f"{common} LIMIT 1"):

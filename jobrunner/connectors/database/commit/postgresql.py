@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
+from uuid import uuid4
 
 import psycopg
 
@@ -112,6 +113,7 @@ WHERE datname = current_database() AND usename = session_user AND application_na
 class PostgresSession(DatabaseSession):
     temporary_table = TableName("pg_temp", f"{RESERVED_PREFIX}rows")
     row_id = "ctid"
+    binary_collation = '"C"'
 
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float) -> None:
         super().__init__(table)
@@ -239,6 +241,13 @@ class PostgresSession(DatabaseSession):
         mode = "EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
         self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
         return self.columns()
+
+    def create_scratch_table(self, columns: Sequence[TargetColumn]) -> TableName:
+        # An append may lack the privilege TEMPORARY, but its staging needs CREATE anyway.
+        table = TableName(self.table.schema, f"{RESERVED_PREFIX}rows_{uuid4().hex}")
+        no_rows = f"SELECT {column_list(columns)} FROM {self.table.sql} WITH NO DATA"
+        self.run(f"CREATE UNLOGGED TABLE {table.sql} AS {no_rows}")
+        return table
 
     def exclude_other_jobs(self) -> None:
         self.run("SELECT pg_advisory_xact_lock(hashtext('jobrunner'), hashtext($1))", self.table.sql)

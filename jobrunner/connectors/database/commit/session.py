@@ -65,6 +65,7 @@ class DatabaseSession(ABC):
 
     temporary_table: ClassVar[TableName]  # A name for a table that only this connection sees.
     row_id: ClassVar[str]  # The hidden column that identifies a row of that table.
+    binary_collation: ClassVar[str]  # The SQL name of the collation that compares bytes.
 
     def __init__(self, table: TableName) -> None:
         self.table = table
@@ -121,6 +122,13 @@ class DatabaseSession(ABC):
 
         Return None if there was no table to lock. If the table has appeared since, `create` raises a transient error.
         """
+
+    def create_scratch_table(self, columns: Sequence[TargetColumn]) -> TableName:
+        """Create an empty table with these columns of the table. The caller drops it in the same transaction."""
+        self.run(
+            f"CREATE TABLE {self.temporary_table.sql} AS SELECT {column_list(columns)} FROM {self.table.sql} LIMIT 0"
+        )
+        return self.temporary_table
 
     def exclude_other_jobs(self) -> None:  # noqa: B027 - SQLite has one writer anyway
         """Wait for the transactions that have called this for the table. Unlike `lock`, it needs no privilege."""

@@ -50,6 +50,7 @@ SELECT 1 FROM pragma_foreign_key_list($1) WHERE "table" = $1 COLLATE NOCASE AND 
 class SqliteSession(DatabaseSession):
     temporary_table = TableName("temp", f"{RESERVED_PREFIX}rows")
     row_id = "_rowid_"
+    binary_collation = "BINARY"
 
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float, may_create: bool) -> None:
         super().__init__(table)
