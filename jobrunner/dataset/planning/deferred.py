@@ -7,6 +7,7 @@ incremental source are new, and those files determine the columns, the join stra
 import dataclasses
 import hashlib
 import logging
+import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -29,7 +30,7 @@ from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
 from jobrunner.dataset.existing_rows import without_missing_tables, without_skipping
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.nodes import joins_of, output_of, provenance_of, reads_of, whole_plan, with_reads
+from jobrunner.dataset.nodes import output_of, provenance_of, reads_of, whole_plan, with_reads
 from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, extended_columns, resolve_for_destination
@@ -38,6 +39,7 @@ from jobrunner.dataset.planning.loads import (
     new_key,
     refuse_dependence_on_runs,
     refuse_lost_rows,
+    refuse_stored_samples,
     skips_of_output,
 )
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
@@ -125,7 +127,8 @@ class DeferredPlan:
     def checked_as_load(
         self, graph: JobGraph, is_output: Callable[[Provenance], bool], *, mode: str, per_run: bool
     ) -> JobGraph:
-        root = whole_plan(self._with_submitted_sources(graph))
+        submitted = self._with_submitted_sources(graph)
+        root = whole_plan(submitted)
         output = output_of(root)
         # With the mode "error", there is no second run.
         skips = [] if mode == "error" else skips_of_output(output, is_output)
@@ -139,6 +142,8 @@ class DeferredPlan:
         # An overwrite reads all files.
         if not per_run and mode != "overwrite":
             refuse_dependence_on_runs(output, merge_rule_of(graph.output_format), skips)
+        if skips and not per_run:
+            refuse_stored_samples(output_of(submitted), is_output)
         return replace(
             graph,
             skips_own_rows=bool(skips),
@@ -245,22 +250,29 @@ def _with_seeds_of_run(root: Node, *, skips_own_rows: bool) -> Node:
     """Give each sample of new rows another seed in every run, because their positions start at 0 each time."""
     loads: dict[Node, int] = {read: read.incremental.earlier_loads for read in reads_of(root) if read.incremental}
     if skips_own_rows and not loads:
-        loads = {
-            join: _versions_of(join.inputs[1]) for join in joins_of(root) if isinstance(join, nodes.SkipExistingNode)
-        }
+        loads = {node: _skipped_versions(node) for node in topological(root)}
     reached = downstream(root, loads.get)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.SampleNode) and node in reached:
-            return replace(node, inputs=inputs, seed=int(_digest([node.seed, max(loads.values())]), 16))
+            return replace(node, inputs=inputs, seed=int(_digest([node.seed, sum(loads.values())]), 16))
         return replace(node, inputs=inputs)
 
     return rewritten(root, rewrite)
 
 
-def _versions_of(root: Node) -> int:
-    """Return a number that changes with each commit to the tables that a plan reads."""
-    return sum(table.version + 1 for table in provenance_of(root).latest_versions())
+def _skipped_versions(node: Node) -> int:
+    """Return a number that changes with each commit to the tables whose keys a node skips, or 0 if there are none."""
+    if isinstance(node, nodes.ReadNode) and node.origin_plan is not None:
+        return sum(map(_skipped_versions, topological(node.origin_plan)))
+    if not isinstance(node, nodes.SkipExistingNode):
+        return 0
+
+    skipped = provenance_of(whole_plan(node.inputs[1]))
+    # A database has no versions.
+    if skipped.relations:
+        return int.from_bytes(os.urandom(8))
+    return sum(table.version + 1 for table in skipped.latest_versions())
 
 
 def _with_matching_files(source: Source, node: nodes.ReadNode, condition: Expression, settings: Settings) -> Source:

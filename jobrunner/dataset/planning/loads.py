@@ -19,7 +19,15 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Derivation
-from jobrunner.dataset.nodes import ProjectNode, ReadNode, SkipExistingNode, output_of, provenance_of, reads_of
+from jobrunner.dataset.nodes import (
+    ProjectNode,
+    ReadNode,
+    SampleNode,
+    SkipExistingNode,
+    output_of,
+    provenance_of,
+    reads_of,
+)
 from jobrunner.dataset.plan import (
     InputRole,
     Node,
@@ -214,6 +222,18 @@ def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) 
             "would never let a failed one through again; move skip_existing() after that step, with a key for each of "
             'its rows, or use on_error="fail"'
         )
+
+
+def refuse_stored_samples(output: Node, is_output: Callable[[Provenance], bool]) -> None:
+    """Raise SpecError if `materialize` has sampled new rows, because only the write varies the seed between runs."""
+    for stored in (read.origin_plan for read in reads_of(output) if read.origin_plan is not None):
+        skips = skips_of_output(stored, is_output)
+        for node in downstream(stored, skips.__contains__):
+            if isinstance(node, SampleNode):
+                raise SpecError(
+                    f"{node.call} would pick the same positions among the new rows in every run; move it after "
+                    "materialize(), or vary its seed= yourself and pass per_run=True"
+                )
 
 
 def failed_rows_return(root: Node, skips: Sequence[Node]) -> bool:

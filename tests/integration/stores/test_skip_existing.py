@@ -160,13 +160,25 @@ def test_part_of_a_row_must_not_be_set_aside(materializes: bool, tmp_path: Path)
     assert write(parts).report.rows_inserted == 2
 
 
-def test_sample_picks_other_positions_in_each_run(tmp_path: Path) -> None:
+@pytest.mark.parametrize("materializes", [False, True])
+def test_sample_picks_other_positions_in_each_run(table: Table, materializes: bool) -> None:
+    done, write = table
     for night in range(2):
         rows = jr.from_items([{"night": night, "id": id} for id in range(40)])
-        todo = rows.skip_existing(tmp_path / "done", on=["night", "id"])
-        todo.sample(0.5).write_delta(tmp_path / "done", mode="append", inline=True)
-    ids = [row["id"] for row in jr.open_output(tmp_path / "done")]
+        todo = rows.skip_existing(done, on=["night", "id"])
+        if materializes:
+            todo = todo.materialize(inline=True)
+        write(todo.sample(0.5), mode="append", inline=True)
+    ids = [row["id"] for row in done.collect(inline=True)]
     assert len(ids) < 2 * len(set(ids))
+
+
+def test_stored_sample_of_new_rows_needs_per_run(tmp_path: Path) -> None:
+    todo = jr.from_items([{"id": 1}]).skip_existing(tmp_path / "done", on="id")
+    append = partial(todo.sample(1).materialize(inline=True).write_delta, tmp_path / "done", mode="append", inline=True)
+    with pytest.raises(jr.SpecError, match="same positions"):
+        append()
+    assert append(per_run=True).report.rows_inserted == 1
 
 
 def test_series_of_failures_only_warns_if_the_rows_return(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
