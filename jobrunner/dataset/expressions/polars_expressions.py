@@ -63,24 +63,27 @@ class PolarsFunction(msgspec.Struct, frozen=True):
         """Return a value for each row. Raises NoResult for the first row that Polars rejects."""
         expression = self._expression()
 
-        def evaluate(rows: pl.DataFrame) -> pl.Series:
+        def evaluate(rows: pa.RecordBatch) -> pl.Series:
             # The search for a failing row also tries no rows, which some of Polars' functions cannot take.
-            if rows.is_empty():
+            if not len(rows):
                 return pl.Series()
+
+            # Polars takes a lone value for a constant, which has other rules: some nulls fail, and quotients such as
+            # 0.3 // 0.1 are rounded differently. Lists and branches can divide a lone value in a batch of any length.
+            # So each row gets a twin. See findings/polars_division_depends_on_row_count.sh.
+            length = len(rows)
+            arrays = rows.columns
+            if length == 1 or self.divides:
+                arrays = [pa.concat_arrays([array, array]) for array in arrays]
+            frame = self._frame(arrays)
 
             with _polars_errors_as(ColumnTypeError):
                 # Unlike `select`, this repeats a constant for each row.
-                return rows.with_columns(result=expression)["result"]
+                return frame.with_columns(result=expression)["result"][:length]
 
-        # Polars rounds the quotient of a lone value differently, so that 0.3 // 0.1 would depend on the batch.
-        # Lists and branches can hold a lone value in a batch of any length, so every row gets a twin.
-        # See findings/polars_division_depends_on_row_count.sh.
-        length = len(columns[0])
-        if self.divides:
-            columns = tuple(pa.concat_arrays([column, column]) for column in columns)
-
-        result: pl.Series = convert_rows(evaluate, self._frame(columns))
-        return result[:length]
+        batch = pa.record_batch(list(columns), names=[""] * len(columns))
+        result: pl.Series = convert_rows(evaluate, batch)
+        return result
 
     def result_type(self, columns: Sequence[pa.Array]) -> pa.DataType:
         """Return the type for these empty columns. Raises Mismatch, also if a value could depend on other rows."""

@@ -177,3 +177,11 @@ def test_untested_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pl, "__version__", "2.1.0")
     with pytest.raises(jr.SpecError, match="pip install 'polars>="):
         ROWS.select(c("n"))
+
+
+@pytest.mark.parametrize("length", [1, 2])
+def test_lone_row_is_not_taken_for_a_constant(length: int) -> None:
+    table = pa.table({"text": ["ab", "ac"], "new": [None, "x"]})
+    expression = c("text").str.replace_all("a", c("new"))
+    expected = pl.DataFrame(table).select(expression).to_dicts()
+    assert jr.from_arrow(table[:length]).select(expression).collect(inline=True) == expected[:length]
