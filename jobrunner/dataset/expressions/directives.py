@@ -39,6 +39,10 @@ class NumberDirective(Directive, frozen=True):
 class NameDirective(Directive, frozen=True):
     names: tuple[str, ...]  # For the values from 1.
 
+    def values_by_name(self) -> dict[str, int]:
+        """Return what a reader accepts, in lower case. As in Polars, a full name may be abbreviated."""
+        return {text.lower(): value for value, name in enumerate(self.names, 1) for text in (name, name[:3])}
+
 
 class FractionDirective(Directive, frozen=True):
     """Digits of a second. A reader takes any number of them, and with `has_point` also no fraction at all."""

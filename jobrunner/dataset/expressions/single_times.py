@@ -87,7 +87,7 @@ def read_in_format(text: str, tokens: tuple[str, ...]) -> WrittenTime:
         if isinstance(directive, NumberDirective):
             fields[directive.field] = int(part)
         elif isinstance(directive, NameDirective):
-            fields[directive.field] = 1 + [name.lower() for name in directive.names].index(part.lower())
+            fields[directive.field] = directive.values_by_name()[part.lower()]
         else:
             texts[directive.field] = part
 
@@ -121,8 +121,8 @@ def _token_pattern(token: str) -> str:
             widths = range(number.digits_max, 0, -1)
             choices = "|".join(f"{value:0{width}}" for width in widths for value in values if value < 10**width)
             return f" ?({choices})"
-        case NameDirective(names=names):
-            return f"((?a:{'|'.join(names)}))"
+        case NameDirective() as directive:
+            return f"((?a:{'|'.join(directive.values_by_name())}))"
         case FractionDirective(places=places, has_point=has_point):
             digits = rf"(\d{{1,{places}}}\d*?)"
             return rf"(?:\.{digits})?" if has_point else digits

@@ -74,7 +74,8 @@ def _read_token(scanner: "_Scanner", token: str) -> dict[str, Numbers]:
                 scanner.skip(ord(" "))
             return {directive.field: scanner.number(directive)}
         case NameDirective():
-            return {directive.field: 1 + scanner.name(directive.names)}
+            values = directive.values_by_name()
+            return {directive.field: np.take(list(values.values()), scanner.name(list(values)))}
         case FractionDirective():
             return {directive.field: scanner.fraction(directive)}
         case OffsetDirective():

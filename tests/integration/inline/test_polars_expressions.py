@@ -185,3 +185,10 @@ def test_lone_row_is_not_taken_for_a_constant(length: int) -> None:
     expression = c("text").str.replace_all("a", c("new"))
     expected = pl.DataFrame(table).select(expression).to_dicts()
     assert jr.from_arrow(table[:length]).select(expression).collect(inline=True) == expected[:length]
+
+
+def test_full_names_may_be_abbreviated_as_in_polars() -> None:
+    texts = jr.from_arrow(pa.table({"text": ["Fri 5 Jun 2020", "Friday 5 June 2020", "Friday 5 jun 2020"]}))
+    for col in (jr.col, pl.col):
+        days = texts.select(day=col("text").str.to_date("%A %d %B %Y", strict=False))
+        assert days.collect(inline=True) == [{"day": date(2020, 6, 5)}] * 3

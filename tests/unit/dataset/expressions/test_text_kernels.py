@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -140,9 +141,10 @@ def test_formats_are_read_as_by_strptime(format: str, moment: datetime, minutes:
         written = read_in_format(strings[row], parsing._tokens(format))
         expected = written.moment + timedelta(microseconds=written.nanoseconds() // 1_000)
 
-        # Python reads at most six digits of a fraction.
+        # Python reads at most six digits of a fraction, and no abbreviation for a full name.
         if len(written.fraction) <= 6:
-            assert expected == datetime.strptime(strings[row], format)
+            read_as = partial(datetime.strptime, strings[row])
+            assert expected == (or_none(read_as, format) or read_as(format.replace("%B", "%b")))
 
         epoch = datetime(1970, 1, 1, tzinfo=expected.tzinfo and UTC)
         assert timedelta(microseconds=int(times.microseconds[row])) == expected - epoch, strings[row]
