@@ -206,9 +206,9 @@ if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name not in _MODULE_BY_NAME:
-            from jobrunner.support.expression_advice import expression_advice
+            from jobrunner.support.expression_advice import top_level_advice
 
-            advice = f"for an expression, {expression_advice(name)}"
+            advice = top_level_advice(name, _MODULE_BY_NAME)
             raise AttributeError(f"module 'jobrunner' has no attribute {name!r}; {advice}")
 
         from jobrunner.support.system.imports import fast_imports

@@ -5,7 +5,7 @@ It is not part of `dataset`, because the reducers and the top-level package give
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import ParamSpec, TypeVar
 
 _Parameters = ParamSpec("_Parameters")
@@ -64,6 +64,18 @@ def expression_advice(name: str) -> str:
     """Return the way to get a function or a method that expressions lack, such as "sin" or "str.reverse"."""
     fix = _ONE_ROW_FIXES.get(name) or _SEVERAL_ROWS_FIXES.get(name)
     return f"use {fix}" if fix else polars_advice(name)
+
+
+def top_level_advice(name: str, known: Collection[str]) -> str:
+    """Return advice for a name that the package lacks, which may be a typo or a function of Polars."""
+    from difflib import get_close_matches  # Lazy, because every task imports this module.
+
+    if name.startswith(("read_", "scan_")):
+        return f"the readers are {', '.join(sorted(each for each in known if each.startswith('read')))}"
+
+    # A similar name may mean something else, as min_horizontal does for mean_horizontal, so the advice stays.
+    guess = "".join(f"did you mean {each}? Otherwise, " for each in get_close_matches(name, known, n=1, cutoff=0.8))
+    return f"{guess}for an expression, {expression_advice(name)}"
 
 
 def polars_advice(feature: str) -> str:

@@ -118,6 +118,14 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         shown = f"{value!r:.200} of type {type(value).__name__}"
         return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
 
+    if not TYPE_CHECKING:  # A `__getattr__` would slow down every call of a method.
+
+        @property
+        def over(self):
+            """Raise AttributeError, because only a `WindowReducer` is a window function."""
+            fix = "use groupby(key).aggregate(), and join() its result"
+            raise AttributeError(f"only Sum, Count, Mean, Min and Max have over(); for {type(self).__name__}, {fix}")
+
 
 class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
     """A reducer that, in `Dataset` aggregations, can read a `field` of each row, which is a name or an expression.
