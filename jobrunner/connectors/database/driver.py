@@ -250,7 +250,7 @@ def _duckdb_result(connection: Any, statement: str) -> DriverCursor:
     for name, data_type, *_ in relation.description or ():
         if changed := _CHANGED_BY_DUCKDB.search(str(data_type)):
             problem = f"DuckDB changes values of the type {changed[0]} when it converts them to Arrow"
-            raise SpecError(f"column {name!r}: {problem}; cast it to VARCHAR in query=")
+            raise SpecError(f"column {name!r}: {problem}; cast it to VARCHAR in query=, or omit it with columns=")
     return relation
 
 
