@@ -116,3 +116,17 @@ def test_each_step_gets_its_own_threads_and_gpus(monkeypatch: pytest.MonkeyPatch
     steps = from_items([[0], [1]]).map(add_resources, cpus=2, gpus=0).map(add_resources, gpus=0).map(add_resources)
     rows = steps.collect(gpus=0.5, masters=1, slots=1, settings=LONG_LEASES | {"worker.gpus": "GPU-a"})
     assert rows == [[number, ("2", "7", None), ("1", "7", None), ("1", "7", "GPU-a")] for number in range(2)]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(cpu_count() < 2, reason="needs two CPUs")
+@pytest.mark.parametrize("cpus", [1, pytest.param(2, marks=pytest.mark.extended)])
+def test_polars_gets_the_threads_of_the_largest_request(cpus: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    pl = pytest.importorskip("polars")
+    monkeypatch.delenv("POLARS_MAX_THREADS", raising=False)
+
+    def threads(_: object) -> int:
+        return pl.thread_pool_size()
+
+    steps = from_items([0]).map(threads).map(threads, cpus=cpus)
+    assert steps.collect(masters=1, slots=1, settings=LONG_LEASES) == [cpus]

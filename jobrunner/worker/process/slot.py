@@ -60,7 +60,7 @@ from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
 from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
-from jobrunner.worker.process.thread_pools import resize_thread_pools
+from jobrunner.worker.process.thread_pools import limit_polars_threads, resize_thread_pools
 from jobrunner.worker.resources import (
     GRACE_S,
     MEMORY_SIGNAL,
@@ -247,7 +247,9 @@ class SlotProcess:
                     return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
 
         if self._function_processes is None:
-            self._prepare_isolation(run)
+            plan = load_plan(run.plan) if self._code is None else self._code.plan
+            limit_polars_threads(stage.resources.milli_cpus for stage in plan.stages)
+            self._prepare_isolation(run, plan)
         self._plan = self._loaded_code(run.plan).plan
         if refusal := self._check_access(start, self._plan):
             return refusal
@@ -282,10 +284,8 @@ class SlotProcess:
             self._stages = self._code.by_stage()
         return self._code
 
-    def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
+    def _prepare_isolation(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> None:
         """Set up child processes for user code, if needed. Call this before the job's imports make forking unsafe."""
-        plan = load_plan(run.plan) if self._code is None else self._code.plan
-
         # `isolation` is set if an earlier attempt of the task has crashed.
         if run.start.isolation or plan.has_timeouts:
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.

@@ -1,8 +1,8 @@
-"""The thread pools of OpenMP and BLAS. Their size follows a task's CPUs, unless the worker's environment sets it."""
+"""The thread pools of OpenMP, BLAS and Polars follow a task's CPUs, unless the worker's environment sets them."""
 
 import os
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 _OPENMP = "OMP_NUM_THREADS"
 _LIBRARIES = {_OPENMP: "openmp", "OPENBLAS_NUM_THREADS": "openblas", "MKL_NUM_THREADS": "mkl"}
@@ -28,3 +28,9 @@ def resize_thread_pools(variables: Collection[str], threads: int) -> None:
     # PyTorch keeps its own count, and has MKL built in.
     if _OPENMP in variables and "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(threads)
+
+
+def limit_polars_threads(milli_cpus_of_stages: Iterable[int]) -> None:
+    """Size Polars' pool for the job's largest request, because it cannot be resized after its first use."""
+    if "POLARS_MAX_THREADS" not in os.environ:
+        os.environ["POLARS_MAX_THREADS"] = str(max(1, max(milli_cpus_of_stages) // 1000))
