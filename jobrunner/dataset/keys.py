@@ -5,7 +5,7 @@ from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from operator import is_, itemgetter
+from operator import attrgetter, is_, itemgetter
 from pathlib import PurePath
 from types import NoneType
 from typing import Any
@@ -28,6 +28,12 @@ def canonical(key: object) -> object:
     if is_missing(key):
         return None
     return with_fixed_offsets(key)
+
+
+def are_canonical(values: Sequence[object]) -> bool:
+    """Return True for scalars that neither `canonical` nor `as_shuffle_key` changes."""
+    classes = set(map(type, values))
+    return classes <= CANONICAL_TYPES or (classes == {datetime} and not any(map(attrgetter("tzinfo"), values)))
 
 
 def with_text_uuids(key: object) -> object:
@@ -172,7 +178,7 @@ def _row_key(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
     Fields that are None are omitted, like missing fields. Where two keys first have different names, the
     row with the earlier name has a value and the other has None. Names are therefore encoded in descending order.
     """
-    fields = zip(map(_descending_name, row), map(as_shuffle_key, row.values()), strict=True)
+    fields = zip(map(descending_name, row), map(as_shuffle_key, row.values()), strict=True)
     parts: list[object] = [tag]
     for name, value in sorted(fields, key=itemgetter(0), reverse=True):
         if value is not None:
@@ -181,5 +187,5 @@ def _row_key(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
 
 
 @lru_cache(maxsize=1024)
-def _descending_name(name: object) -> bytes:
+def descending_name(name: object) -> bytes:
     return sort_encoder(True)(as_shuffle_key(name))

@@ -465,12 +465,7 @@ class WindowNode(Node, frozen=True, eq=False):
         if not schema.is_open:
             data_type = type_rules.window_type(self.window, self.reducer, schema)
             return RowSchema(schema.types | {self.name: data_type}, is_open=False)
-
-        _refuse_missing_schema(self, self.describe_missing_schema())
         return schema
-
-    def describe_missing_schema(self) -> str:
-        return f"{self.window} {NEEDS_SCHEMA}"
 
 
 def _check_polars_input(node: FilterNode | ProjectNode, schema: RowSchema) -> None:

@@ -21,7 +21,7 @@ from functools import partial
 from itertools import chain, count, groupby, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import msgspec
 
@@ -33,8 +33,9 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
-from jobrunner.dataset.origins import slice_with_origin, task_cursor, with_joined_origins, yield_buffered
+from jobrunner.dataset.origins import slice_with_origin, task_cursor, with_joined_origins
 from jobrunner.dataset.plan import Key, Projection
+from jobrunner.dataset.records.copies import BATCH_RECORDS, copied_lists
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -56,17 +57,10 @@ from jobrunner.support.spec.error_policy import ErrorPolicy
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.record_errors import ErrorGuard
 
-T = TypeVar("T")
 Pair = tuple[object, object]
 
 # A key and its values, whose types depend on the operator before the shuffle.
 Group = tuple[Any, Iterator[Any]]
-
-_BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
-_BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
-
-# The size is estimated from one record in this many.
-_SIZE_SAMPLE_INTERVAL = 16
 
 # The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
 _LIST_ROWS = 1_024
@@ -85,7 +79,6 @@ class Operator(msgspec.Struct, frozen=True):
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
     is_per_row: ClassVar[bool] = False  # Whether each row gives its results, whatever task and rows it comes with.
     shares_values: ClassVar[bool] = False  # Whether several results hold one object, so a user's function needs copies.
-    has_headers: ClassVar[bool] = False  # Whether it first needs every map's metadata rows, which have the key None.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
@@ -162,7 +155,6 @@ class Fused(msgspec.Struct, frozen=True):
             with_timeout=tuple(step.function for step in steps if step.policy and step.policy.timeout_s),
             has_expensive_calls=any(is_expensive(step.function, step.limits, step.policy) for step in steps),
             stops_early=any(operator.stops_early for operator in self.operators),
-            takes_headers=self.operators[0].has_headers,
         )
 
     @property
@@ -206,7 +198,7 @@ def _as_chunks(items: Iterator[Any], item_form: str) -> Iterator[object]:
     if item_form == "lists":
         return map(chunk_of_list, filter(len, items))
     if item_form == "batches":
-        return map(chunk_of_batch, filter(len, items))
+        return map(chunk_of_batch, slices_of(items, BATCH_RECORDS))
     if item_form == "records":
         return chunks_of(items)
     return items
@@ -570,11 +562,10 @@ class MapBatches(Apply, frozen=True):
                 )
                 yield record
 
-        for rows in buffered_lists(
-            object_reuse.copied_rows(marked_records()), self.batch_size, starts_small=self.starts_small
-        ):
+        first_size = 1 if self.starts_small else BATCH_RECORDS
+        for copies in copied_lists(marked_records(), self.batch_size, first_size=first_size):
             try:
-                batches = list(value_batches.batches_of(rows))
+                batches = list(value_batches.batches_of(copies.records()))
             except value_batches.BatchConversionError as error:
                 reason = error.fields.get("reason", error.message)
                 raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
@@ -600,30 +591,6 @@ class MapBatches(Apply, frozen=True):
             return ()
         _refuse_unawaited(result, self.method)
         return batches_in(result, self.result_schema)
-
-
-def buffered_lists(copies: Iterator[T], size: int | None = None, *, starts_small: bool = False) -> Iterator[list[T]]:
-    """Yield lists of records that nothing will modify. The lists are shorter if the records are large.
-
-    Without `size`, `starts_small` makes the lengths double from 1.
-    """
-    if size == 1:
-        # No record is buffered, so errors can keep their exact positions.
-        yield from ([row] for row in copies)
-    rows: list[T] = []
-    buffered_bytes = 0
-    bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
-    length = size or (1 if starts_small else _BATCH_RECORDS)
-    while next_rows := list(islice(copies, min(length - len(rows), _SIZE_SAMPLE_INTERVAL))):
-        rows += next_rows
-        buffered_bytes += object_reuse.item_bytes(next_rows[0]) * len(next_rows)
-        if len(rows) == length or buffered_bytes >= bytes_max:
-            length = size or min(2 * length, _BATCH_RECORDS)
-            yield from yield_buffered(rows)
-            rows = []
-            buffered_bytes = 0
-    if rows:
-        yield from yield_buffered(rows)
 
 
 # --- between stages --------------------------------------------------------------------------------------------------
@@ -745,11 +712,6 @@ def positions(branch: int) -> Iterator[bytes]:
     return map(_POSITION.pack, repeat(branch), repeat(task().partition), count())
 
 
-def run_positions(branch: int, length: int) -> Iterator[bytes]:
-    """Like `positions`, but yield each key `length` times."""
-    return chain.from_iterable(map(repeat, positions(branch), repeat(length)))
-
-
 class ByPosition(Operator, frozen=True):
     """Key each record by its position, so that the keys sort in the order of the dataset."""
 
@@ -757,7 +719,8 @@ class ByPosition(Operator, frozen=True):
     run_records: int = 64  # This many consecutive records share a key, and so go to the same task.
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
-        return zip(run_positions(self.branch, self.run_records), items, strict=False)
+        keys = chain.from_iterable(map(repeat, positions(self.branch), repeat(self.run_records)))
+        return zip(keys, items, strict=False)
 
 
 # --- to the output ---------------------------------------------------------------------------------------------------

@@ -404,7 +404,8 @@ def from_items(items: Iterable[T], *, schema: SchemaLike = None) -> Dataset[T]:
         [0, 1, 2]
     """
     if (declared := declared_schema(schema)) is not None:
-        rows = list(object_reuse.copied_rows(items if isinstance(items, Iterator) else check_items(items)))
+        # A generator may yield one object again.
+        rows = check_items(map(object_reuse.copy_if_mutable, items) if isinstance(items, Iterator) else items)
         try:
             table = pa.Table.from_batches([value_batches.batch_of_rows(rows, declared)])
         except arrow_types.ColumnTypeError as error:

@@ -152,7 +152,7 @@ def aggregated_schema(key: Key, results: Mapping[str, reducers.Reducer], schema:
     types = {name: type_of(value, schema) for name, value in zip(key.names, key.values, strict=False)}
     for name, reducer in results.items():
         with suppress(SpecError) if schema.is_open else nullcontext():
-            types[name] = _reduced_type(name, reducer, schema)
+            types[name] = reduced_type(name, reducer, schema)
 
     # The result of a key function need not have an Arrow type.
     return _updated({}, types, is_open=schema.is_open or key.function is not None)
@@ -162,11 +162,11 @@ def window_type(window: WindowCall, reducer: reducers.Reducer | None, schema: Ro
     if window.name == "shift":
         return type_of(window.arguments[0], schema)
     if window.name == "cum_sum":
-        return _reduced_type("cum_sum", reducers.Sum(window.arguments[0]), schema)
-    return pa.int64() if reducer is None else _reduced_type("window", reducer, schema)
+        return reduced_type("cum_sum", reducers.Sum(window.arguments[0]), schema)
+    return pa.int64() if reducer is None else reduced_type("window", reducer, schema)
 
 
-def _reduced_type(name: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.DataType | None:
+def reduced_type(name: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.DataType | None:
     if isinstance(reducer, reducers.Count | reducers.Distinct):
         return pa.int64()
 

@@ -279,10 +279,7 @@ def shares_of(
     """Return the edges and shares that a task reads, in order. None means the task's partition of every output.
 
     `tasks_of` returns the number of tasks of a parent. Each edge has one share: a range of partitions and of maps.
-    Header rows are a map's metadata for every reduce task, such as its key types. A task that reads only some maps of
-    an edge first reads the headers of all its maps, which are in an extra last partition.
     """
-    headers = list[tuple[Edge, PartitionShare | None]]()
     shares = list[tuple[Edge, PartitionShare | None]]()
     for position, edge in enumerate(stage.edges):
         maps = tasks_of(edge.source)
@@ -297,9 +294,7 @@ def shares_of(
         else:
             counts = {other: tasks_of(stage.edges[other].source) for other in slices[task].edges}
             shares.append((edge, _share_of_divided_edge(slices[task], position, counts)))
-            if stage.balancing is not None and stage.balancing.has_headers:
-                headers.append((edge, PartitionShare(slices[-1].end, 0, maps)))
-    return headers + shares
+    return shares
 
 
 def _share(task_slice: Slice, first: int, last: int) -> PartitionShare:

@@ -276,7 +276,6 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
     slots: Natural = 0  # 0: unknown.
     # The join sides that may be split while the other side is replicated. Each lists indexes into the stage's edges.
     sides: tuple[tuple[int, ...], ...] = ()
-    has_headers: bool = False  # Each task needs every map's headers: rows with the key None that describe its output.
 
     @property
     def coalesces(self) -> bool:

@@ -13,12 +13,13 @@ import copyreg
 import io
 import pickle
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
+from itertools import repeat
 from numbers import Number
 from sys import getsizeof
 from typing import Any
@@ -101,19 +102,60 @@ def copy_if_mutable(value: Any) -> Any:
         return _copied_object(value)
 
 
-def copied_rows(records: Iterable[Any], used: Sequence[str] | None = None) -> Iterator[Any]:
-    """Yield copies of records, with rows as dicts. Only their `used` fields, by default all, are copied in depth."""
-    for record in records:
-        fields = record if type(record) is dict else as_row(record)
-        if fields is None:
-            yield copy_if_mutable(record)
-            continue
+class CopiedRecords:
+    """A list of copies of records. Dicts are taken apart for as long as they have the same names in the same order.
 
-        row = fields.copy()
-        for name in fields if used is None else used:
-            if type(row.get(name)) not in IMMUTABLE:
-                row[name] = copy_if_mutable(row[name])
-        yield row
+    Only the `used` fields of a dict, by default all, are copied in depth. With `as_dicts`, every row becomes a dict.
+    """
+
+    def __init__(self, used: Container[object] | None, *, as_dicts: bool = False) -> None:
+        self._used = used
+        self._as_dicts = as_dicts
+        self._names: list[str] = []
+        self._offsets: list[int] = []  # Of the used values, from the end of a row.
+        self._values: list[object] = []  # Those of the leading dicts, row by row.
+        self._others: list[object] = []  # All records from the first one that differs.
+
+    def extend(self, records: Iterable[Any]) -> None:
+        values = self._values
+        for record in records:
+            if type(record) is not dict and self._as_dicts and (row := as_row(record)) is not None:
+                record = row
+
+            if type(record) is not dict:
+                self._others.append(copy_if_mutable(record))
+            elif record and not self._others and ([*record] == self._names or self._takes_names(record)):
+                values += record.values()
+                for offset in self._offsets:
+                    if type(values[offset]) not in IMMUTABLE:
+                        values[offset] = copy_if_mutable(values[offset])
+            else:
+                used = record if self._used is None else {name: record[name] for name in record if name in self._used}
+                self._others.append(record | copy_if_mutable(used))
+
+    def _takes_names(self, row: dict[Any, object]) -> bool:
+        if self._names or not {str}.issuperset(map(type, row)):
+            return False
+        self._names = list(row)
+        self._offsets = [at for at, name in enumerate(row, -len(row)) if self._used is None or name in self._used]
+        return True
+
+    def __len__(self) -> int:
+        return len(self._values) // (len(self._names) or 1) + len(self._others)
+
+    def last_bytes(self) -> int:
+        """Estimate the memory of the last record."""
+        return item_bytes(self._others[-1]) if self._others else sum(map(getsizeof, self._values[-len(self._names) :]))
+
+    def columns(self) -> dict[str, list[Any]] | None:
+        """Return the values of each field, or None unless all records are dicts with the same names."""
+        if self._others:
+            return None
+        return {name: self._values[number :: len(self._names)] for number, name in enumerate(self._names)}
+
+    def records(self) -> list[Any]:
+        rows = zip(*[iter(self._values)] * len(self._names), strict=True)
+        return [*map(dict, map(zip, repeat(self._names), rows)), *self._others]
 
 
 def _copied_tree(value: Any) -> Any:

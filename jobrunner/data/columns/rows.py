@@ -324,7 +324,7 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     kinds.discard(_NONE)
     # `text_column` is faster with the nulls in place.
     if has_none and kinds != {str}:
-        valid = np.fromiter(map(is_not, values, repeat(None)), bool, len(values))
+        valid = np.frombuffer(bytes(map(is_not, values, repeat(None))), bool)
         values = [value for value in values if value is not None]
 
     try:
@@ -397,7 +397,7 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
     if kind is dict:
         if target is not None and pa.types.is_map(target):
             return _map_column(list(map(dict.items, values)), target, path)
-        return _struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
+        return struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
 
@@ -496,7 +496,7 @@ def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: in
 
 def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
     """Return a field of each row, or None where it is missing."""
-    return list(map(dict.get, rows, repeat(sys.intern(str.__str__(name)))))
+    return list(map(dict.get, rows, repeat(name)))
 
 
 def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> dict[str, list[Any]]:
@@ -517,7 +517,7 @@ def shared_fields(rows: Sequence[dict[Any, Any]]) -> dict[str, list[Any]] | None
     return {name: values[number :: len(names)] for number, name in enumerate(names)}
 
 
-def _struct_of_fields(
+def struct_of_fields(
     fields: Mapping[str, Sequence[object]], length: int, target: pa.DataType | None, path: str
 ) -> pa.StructArray:
     targets = {}
@@ -608,7 +608,7 @@ def _tuples_fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:
 
 def _tuple_column(tuples: Sequence[tuple[object, ...]], target: pa.DataType | None, path: str) -> pa.StructArray:
     fields = {f"f{number}": items for number, items in enumerate(zip(*tuples, strict=True))}
-    return _struct_of_fields(fields, len(tuples), target, path)
+    return struct_of_fields(fields, len(tuples), target, path)
 
 
 def _offsets(values: Sequence[Sized]) -> pa.Array:

@@ -29,6 +29,7 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     table_columns: tuple[str, ...] = ()  # CSV: the output table's columns, whose error messages suggest `on_error`.
     recorded_columns: tuple[str, ...] = ()  # CSV: the columns whose types earlier loads have settled.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
+    joined_fields: tuple[str, ...] = ()  # Those of them that a joined table has, so no record needs to.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records becomes a record batch, so it should be long.
     checked_columns: tuple[str, ...] | None = ()  # Delta, Iceberg: the columns that `checks=` reads (None: all).

@@ -2,7 +2,7 @@
 
     plan ─► destination ─► schemas ─► optimizer ─► compiler ─► stages
                                                       ├─ on_tables    nodes whose input has a schema
-                                                      └─ on_records   all others
+                                                      └─ on_records   all others; `on_packed` sorts and joins them
 
     deferred     postponing compilation until submission, when the output and the new files are known
     loads        the steps that a load accepts, also after `skip_existing`; `new_files` chooses its files

@@ -19,7 +19,6 @@ from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.operators import (
-    Apply,
     AttachSplits,
     ByPosition,
     ChunksByFile,
@@ -36,8 +35,6 @@ from jobrunner.dataset.operators import (
 from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.records.columns import CopyRecords, Projector
 from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
-from jobrunner.dataset.records.grouping import ByOrder, ByValue
-from jobrunner.dataset.records.joins import BroadcastJoin, Join
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import Takes
@@ -93,8 +90,6 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         earlier = self.operators
         if operator.takes == "records":
             earlier = _ending_on_records(earlier)
-        if isinstance(operator, Apply) and operator.takes == "records":
-            earlier = tuple(map(_with_copied_rows, earlier))
         if operator.takes == "records" and operator.functions and _share_values(earlier):
             earlier += (CopyRecords(),)
 
@@ -112,7 +107,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     def ending_with(self, last: Operator, call: CallSite | None = None) -> "Branch":
         """Append the last operator. If it passes records to the next stage, also send the field names seen."""
         branch = self.then(last, call)
-        if self.tracks_fields and isinstance(last, Store | ByPosition | ByOrder | ByValue):
+        if self.tracks_fields and isinstance(last, Store | ByPosition):
             return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
         return branch
 
@@ -139,12 +134,12 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     @property
     def gives_parsed_json(self) -> bool:
         """True if the records come from a JSON reader, and have passed only through expressions."""
-        is_json = self.scan is None and not replace(self, operators=()).gives_single_records
+        is_json = self.scan is None and not self.broadcasts and not replace(self, operators=()).gives_single_records
         return is_json and all(step.takes == step.gives == "chunks" and not step.functions for step in self.operators)
 
     @property
-    def ends_with_join(self) -> bool:
-        return bool(self.operators) and isinstance(self.operators[-1], Join)
+    def gives_chunks(self) -> bool:
+        return bool(self.operators) and self.operators[-1].gives == "chunks"
 
     @property
     def has_one_task(self) -> bool:
@@ -197,13 +192,6 @@ def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
         converted_tail.insert(0, on_records)
         operators = operators[:-1]
     return (*operators, *converted_tail)
-
-
-def _with_copied_rows(operator: Operator) -> Operator:
-    """Make a join copy its rows, because a later function may change them."""
-    if isinstance(operator, Join | BroadcastJoin):
-        return replace(operator, copies_values=True)
-    return operator
 
 
 class Stages:

@@ -34,7 +34,7 @@ from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.shared_sources import with_shared_sources
 from jobrunner.dataset.planning.spreading import nodes_to_spread
-from jobrunner.dataset.records.columns import JsonToOutput
+from jobrunner.dataset.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
@@ -124,16 +124,17 @@ def compile_plan(
         branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
 
     output = output_of(compiler.plan.root)
+    infers_types = sink == "rows" and not (format.is_text or is_table) and format.row_schema() is None
     if sink == "encoded":
         branches = list(map(compiler.fields.at_root, compiler.types.in_one_form(output, branches)))
     elif sink != "rows" or format.is_text:
         branches = [compiler.types.unmarked(output, branch) for branch in branches]
-    elif format.row_schema() is None and not is_table:
+    elif infers_types:
         branches = with_known_types(branches, plan, existing={})
 
     gives_batches = all(branch.gives_batches for branch in branches)
     for branch in branches:
-        ended = branch.then(_last_operator(sink, branch, all_give_batches=gives_batches))
+        ended = branch.then(_last_operator(sink, branch, all_give_batches=gives_batches, infers_types=infers_types))
         if sink == "encoded":
             ended = ended.then(StoreFields(ended.steps))
         stages.builder.write(stages.close(ended), format=format, schema=schema)
@@ -176,7 +177,7 @@ def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: boo
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
 
 
-def _last_operator(sink: Sink, branch: Branch, *, all_give_batches: bool) -> Operator:
+def _last_operator(sink: Sink, branch: Branch, *, all_give_batches: bool, infers_types: bool) -> Operator:
     # All parts of an encoded output must have the same form.
     if sink == "encoded":
         return EncodeBatches() if all_give_batches else EncodeRecords()
@@ -192,6 +193,8 @@ def _last_operator(sink: Sink, branch: Branch, *, all_give_batches: bool) -> Ope
         return on_batches[sink]
     if sink == "rows" and branch.gives_parsed_json:
         return JsonToOutput()
+    if infers_types and branch.gives_chunks:
+        return ChunksToOutput()
     return on_records[sink]
 
 
@@ -202,7 +205,7 @@ class Compiler:
         self.plan = optimize(plan, is_ordered=is_ordered)
         self.stages = Stages()
         self.estimates = Estimates(self.plan)
-        self._record_planner = RecordPlanner(self.plan, self.stages)
+        self._record_planner = RecordPlanner(self.plan, self.stages, self._compile_packed)
         self._ordered = ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
@@ -213,6 +216,12 @@ class Compiler:
         from jobrunner.dataset.planning.on_tables import TablePlanner  # Lazy, because it imports pyarrow.
 
         return TablePlanner(self.plan, stages=self.stages, estimates=self.estimates, records=self._record_planner)
+
+    def _compile_packed(self, node: Node, inputs: Sequence[Branches], is_ordered: bool) -> Branches:
+        from jobrunner.dataset.planning.on_packed import PackedPlanner  # Lazy, because it imports pyarrow.
+
+        planner = PackedPlanner(self.plan, stages=self.stages, records=self._record_planner, tables=self._table_planner)
+        return planner.compile(node, inputs, is_ordered=is_ordered)
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""

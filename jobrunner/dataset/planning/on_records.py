@@ -9,7 +9,7 @@ Closing a branch adds its stage to the graph. `limit_fan_in` merges branches unt
 
 import dataclasses
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TypeVar
 
@@ -30,30 +30,31 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.lineage import EVERY_COLUMN
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Store, Ungroup
-from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, keeps_records, topological
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Ungroup
+from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.planning.known_types import TypeKeeper
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
-from jobrunner.dataset.records.columns import Explode, JoinedChunks, KeepFields, ProjectFields, Where
+from jobrunner.dataset.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.records.field_notes import SendFields
-from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
 from jobrunner.dataset.records.known_types import FilterMarkedRows
-from jobrunner.engine.functions.reducers import First
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
-_WithKeys = TypeVar("_WithKeys", Operator, JoinSpec)
+_WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
 
 
 class RecordPlanner:
     """Compiles nodes by adding operators on Python values, or on batches of unknown schema, to their branches."""
 
-    def __init__(self, plan: ResolvedPlan, stages: Stages) -> None:
+    def __init__(
+        self, plan: ResolvedPlan, stages: Stages, compile_packed: Callable[[Node, Sequence[Branches], bool], Branches]
+    ) -> None:
+        self._compile_packed = compile_packed
         self._plan = plan
         self._stages = stages
         self.types = TypeKeeper(plan)
@@ -94,12 +95,12 @@ class RecordPlanner:
                 return self.sample(node, inputs[0])
             case nodes.RowIndexNode():
                 return self.with_row_index(node, inputs[0])
-            case nodes.WindowNode() | nodes.MapGroupsNode(batch_format=str()) if not self._plan.is_typed(*node.inputs):
+            case nodes.MapGroupsNode(batch_format=str()) if not self._plan.is_typed(*node.inputs):
                 return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
             case _ if polars_calls_in(node.expressions) and not self._plan.is_typed(*node.inputs):
                 return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
-            case nodes.JoinNode():
-                return self._join(node, *inputs, is_ordered=is_ordered)
+            case nodes.SortNode() | nodes.DistinctNode() | nodes.JoinNode() | nodes.WindowNode():
+                return self._compile_packed(node, inputs, is_ordered)
         if not node.uses[0].shuffles:
             return self.narrow(node, inputs[0])
         return [self._shuffle(node, inputs[0], is_ordered=is_ordered)]
@@ -108,7 +109,10 @@ class RecordPlanner:
         source = node.source
         known_names: Sequence[str] = ()
         if type(format := source.format) is JsonLines:
-            source = dataclasses.replace(source, format=with_hints(format, used_fields=self._used_fields(node)))
+            used = self.used_fields(node)
+            sides = [self._plan.row_schemas[side] for join in nodes.joins_of(self._plan.root) for side in join.inputs]
+            joined = tuple(name for name in used or () if any(name in side.types for side in sides))
+            source = dataclasses.replace(source, format=with_hints(format, used_fields=used, joined_fields=joined))
             known_names = format.columns
             # New files may lack expected fields.
             if node.incremental and node.expected and not known_names:
@@ -117,18 +121,17 @@ class RecordPlanner:
         branch = Branch(source=source, read=node, calls=(node.call,))
         return self.fields.after(node, branch, FieldStep(keeps_others=False, added=known_names))
 
-    def _used_fields(self, node: Node) -> tuple[str, ...] | None:
+    def used_fields(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""
         if node not in self._plan.used or self._plan.is_typed(node):
             return None
         return tuple(sorted(self._plan.used[node]))
 
-    def _without_unused_fields(self, branch: Branch, node: Node) -> Branch:
-        """Drop the unused fields of a node's input, before the node copies or shuffles its records."""
-        used = self._used_fields(node.inputs[0])
-        if used is None:
+    def in_chunks(self, branch: Branch, used: tuple[str, ...] | None, *, keeps_positions: bool = True) -> Branch:
+        """If a branch gives single records, collect them in chunks. See `ToChunks`."""
+        if not branch.gives_single_records:
             return branch
-        return branch.then(KeepFields(used))
+        return branch.then(ToChunks(used, keeps_positions))
 
     def narrow(self, node: Node, branches: Branches) -> Branches:
         """Append the operator of a narrow node (one that needs no shuffle) to each branch."""
@@ -136,13 +139,11 @@ class RecordPlanner:
         key = Key(operator.method, tuple(sorted(edges_of(node)[0].named_columns)))
         continued = []
         for branch in branches:
-            branch = _with_read_steps(branch, key)
+            branch = with_read_steps(branch, key)
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
-            elif branch.ends_with_join and operator.takes == "chunks" and not operator.functions:
-                continued.append(branch.then(JoinedChunks()).then(operator, node.call))
-            elif branch.gives_single_records:
-                continued.append(self._without_unused_fields(branch, node).then(operator, node.call))
+            elif operator.takes == "chunks":
+                continued.append(self.in_chunks(branch, self.used_fields(*node.inputs)).then(operator, node.call))
             else:
                 continued.append(branch.then(operator, node.call))
         return continued
@@ -204,7 +205,7 @@ class RecordPlanner:
             self._call_names[node, method] = f"{name} #{number}{comma}{side}" if number > 1 else method
         return self._call_names[node, method]
 
-    def _with_numbered_keys(self, holder: _WithKeys, node: Node) -> _WithKeys:
+    def with_numbered_keys(self, holder: _WithKeys, node: Node) -> _WithKeys:
         """Label the keys of an operator or a JoinSpec with the number of their call, as in "join #2"."""
         for name, key in asdict(holder).items():
             if isinstance(key, Key):
@@ -222,23 +223,22 @@ class RecordPlanner:
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             # A single task needs no sampling to order its keys.
             shuffle = replace(shuffle, partition=None, tasks=1)
-        map_side = self._with_numbered_keys(map_side, node)
+        map_side = self.with_numbered_keys(map_side, node)
         parents = []
         branches = self._stages.limit_fan_in(branches)
         for position, branch in enumerate(branches):
-            branch = _with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, Key)))
+            branch = with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, Key)))
             last = map_side.for_branch(position)
-            if not isinstance(last, grouping.Project):
-                branch = self._without_unused_fields(branch, node)
-            elif EVERY_COLUMN not in node.uses[0].columns and (node.expressions or not branch.gives_single_records):
+            needs_chunks = node.expressions or not branch.gives_single_records
+            if isinstance(last, grouping.Project) and EVERY_COLUMN not in node.uses[0].columns and needs_chunks:
+                branch = self.in_chunks(branch, self.used_fields(*node.inputs))
                 assert isinstance(shuffle.combine, grouping.Aggregation)
                 last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
             if isinstance(shuffle.combine, grouping.Aggregation) and shuffle.combine.may_add_arrays:
                 branch = branch.then(last, node.call)
                 last = grouping.AddArrays(shuffle.combine)
             parents.append(self._stages.close(branch.ending_with(last, node.call)))
-        result = Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
-        return result.receiving_fields(branches) if keeps_records(node) else result
+        return Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
 
     def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
         from jobrunner.dataset.tables.exchange import ByRandomKey
@@ -272,49 +272,8 @@ class RecordPlanner:
 
         return self._stages.numbered(self._stages.limit_fan_in(branches), indexing, node.call)
 
-    def _join(self, node: nodes.JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
-        spec = self._with_numbered_keys(node.spec, node)
-        if self._plan.strategy(node) != "shuffle":
-            return self._broadcast_join(node, spec, left, right)
-        used_fields = self._used_fields(node)
-        if used_fields is not None:
-            used_fields += tuple(
-                sorted(edges_of(node)[1].lineage.copied_from(set(used_fields)).difference(used_fields))
-            )
-        lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, used_fields=used_fields), node)
-        rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, used_fields=used_fields), node)
-        # Splitting a skewed partition would break the key order, since each piece has several keys.
-        if is_ordered:
-            shuffle = ShuffleOptions(partition=TotalOrder())
-        else:
-            edges = range(len(rights) + len(lefts))
-            shuffle = ShuffleOptions(sides=spec.divisible_sides(left=edges[len(rights) :], right=edges[: len(rights)]))
-        join_branch = Branch(parents=(*rights, *lefts), shuffle=shuffle).with_step(FieldStep())
-        return [join_branch.then(Join(spec, used_fields), node.call)]
 
-    def _close_side(self, branches: Branches, side: JoinSide, node: nodes.JoinNode) -> list[str]:
-        inputs = [_with_read_steps(branch, side.key) for branch in self._stages.limit_fan_in(branches)]
-        return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in inputs]
-
-    def _broadcast_join(self, node: nodes.JoinNode, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
-        stages = self._stages
-        right_stages = [stages.stored_records(branch).parents[0] for branch in stages.limit_fan_in(right)]
-        summary_stages = []
-        # A name clashes if any left row has it.
-        if spec.suffix and not spec.is_semi_or_anti:
-            left = stages.shared(left)
-            summaries = [branch.then(Summarize(branch.steps), node.call) for branch in left]
-            summary_stages = [stages.close(branch.then(Store())) for branch in summaries]
-        joined = []
-        for branch in left:
-            receiver, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
-            receiver = _with_read_steps(receiver, spec.left)
-            join = BroadcastJoin(spec, len(receiver.steps), edges[: len(right_stages)], edges[len(right_stages) :])
-            joined.append(receiver.then(join, node.call).with_step(FieldStep(join=spec.name)))
-        return joined
-
-
-def _with_read_steps(branch: Branch, *keys: Key) -> Branch:
+def with_read_steps(branch: Branch, *keys: Key) -> Branch:
     """Record which fields the keys read, for the tracking of field names."""
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
@@ -325,12 +284,6 @@ def _shuffle_steps(node: Node, plan: ResolvedPlan, *, is_ordered: bool) -> tuple
     """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
     by_key = ShuffleOptions(partition=TotalOrder() if is_ordered else None)
     match node:
-        case nodes.DistinctNode():
-            return grouping.ByValue(node.key), replace(by_key, combine=First()), grouping.FirstOfGroups()
-        case nodes.SortNode(count=count):
-            by_sort_key = grouping.ByOrder(node.key, node.descending, count)
-            shuffle = ShuffleOptions(tasks=1) if count else ShuffleOptions(partition=TotalOrder())
-            return by_sort_key, shuffle, grouping.InOrder(node.key)
         case nodes.MapGroupsNode(order=Key() as order):
             by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
             return by_order, replace(by_key, sort_values=True), group_caller(node, plan)

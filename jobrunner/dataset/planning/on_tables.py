@@ -51,7 +51,9 @@ from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJ
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import BatchGroups, ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
-from jobrunner.dataset.tables.windows import NumberRows, RankRows, ReducePartitions, RunningSum, ShiftValues
+from jobrunner.dataset.tables.windows import (
+    window_operator,
+)
 from jobrunner.dataset.type_rules import key_types, type_of
 from jobrunner.engine.functions.reducers import Count
 
@@ -278,13 +280,16 @@ class TablePlanner:
         """Apply a table's pending sort. `in_one_task` suits small tables, and avoids partitioning by range."""
         if not table.order:
             return table
+        return self.unordered(TypedBranches([self.sorted_branch(table, in_one_task=in_one_task)], table.types))
+
+    def sorted_branch(self, table: TypedBranches, *, in_one_task: bool = False) -> Branch:
         branch = table.branches[0]
         if len(table.branches) > 1 or not branch.has_one_task:
             if in_one_task:
                 branch = self._stages.gather(self._stages.limit_fan_in(table.branches), tasks=1)
             else:
                 branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
-        return self.unordered(TypedBranches([branch.then(Sort(table.order), table.order_call)], table.types))
+        return branch.then(Sort(table.order), table.order_call)
 
     def spread(self, node: Node, table: TypedBranches) -> TypedBranches:
         """Divide the rows of a node evenly among many tasks, in order."""
@@ -498,7 +503,11 @@ class TablePlanner:
                 table = table.then(Sort(tuple(sort_keys)))
 
         types = table.types | {node.name: self._plan.row_schemas[node].types[node.name]}
-        operator = _window_operator(node, types, keys=tuple(keys), order=tuple(order), arguments=arguments)
+        source = arguments[0] if arguments else None
+        source_type = pa.null() if source is None else types[source]
+        operator = window_operator(
+            window, node.name, keys=tuple(keys), order=tuple(order), source=source, source_type=source_type
+        )
         table = table.then(operator, node.call, types=types)
         return replace(table, order_call=node.call) if is_ordered else self.unordered(table)
 
@@ -684,28 +693,6 @@ class _Side(msgspec.Struct, frozen=True, eq=False):
 
     def types(self, extras: Sequence[str] = ()) -> Types:
         return {name: self.table.types[name] for name in (*self.columns, *extras)}
-
-
-def _window_operator(
-    node: nodes.WindowNode, types: Types, *, keys: tuple[str, ...], order: tuple[str, ...], arguments: Sequence[str]
-) -> Operator:
-    """Return the operator of a window, given the columns that hold its operands."""
-    name = node.name
-    match node.window.name:
-        case "row_number":
-            return NumberRows(name, keys)
-        case "rank" | "dense_rank":
-            return RankRows(name, keys, order=order, is_dense=node.window.name == "dense_rank")
-        case "shift":
-            return ShiftValues(name, keys, source=arguments[0], distance=node.window.options["n"])
-        case "cum_sum":
-            return RunningSum(name, keys, source=arguments[0], type=types[name])
-
-    assert node.reducer is not None, node.call
-    source = arguments[0] if arguments else None
-    source_type = pa.null() if source is None else types[source]
-    result = plan_reducer(node.reducer, source=source, source_type=source_type, result=pa.field(name, types[name]))
-    return ReducePartitions(name, keys, result)
 
 
 def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], list[Operator]] | None:

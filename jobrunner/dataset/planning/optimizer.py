@@ -21,6 +21,7 @@ from jobrunner.dataset.plan import (
     Node,
     PlanEdge,
     Projection,
+    edges_of,
     only_filters_or_projects,
     ordered_nodes,
     rewritten,
@@ -108,8 +109,15 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
 
 def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[str]) -> Set[str]:
     node = edge.node
-    if edge.use.role is InputRole.CHECKED or (edge.use.is_join_side and not plan.joins_tables(node)):
+    if edge.use.role is InputRole.CHECKED:
         return {EVERY_COLUMN}
+
+    # To find clashes, a join of records must see the fields that the other side may have too, unless a schema has them.
+    if edge.use.is_join_side and not plan.joins_tables(node):
+        tables = [plan.row_schemas[source].types for source in node.inputs if plan.is_typed(source)]
+        if len(tables) != 1 or EVERY_COLUMN in used or any(side.lineage.suffix for side in edges_of(node)):
+            return {EVERY_COLUMN}
+        return edge.lineage.sources(used).union(edge.use.columns, () if plan.is_typed(edge.source) else tables[0])
 
     # Without a schema, only the records show whether a name is taken or misspelled.
     if not plan.is_typed(edge.source):

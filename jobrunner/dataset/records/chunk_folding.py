@@ -11,21 +11,18 @@ from typing import Any
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import BATCH_ROWS, batch_of, python_values
-from jobrunner.dataset.keys import CANONICAL_TYPES, canonical
 from jobrunner.dataset.operators import Pair
 from jobrunner.dataset.plan import Key, expression_of
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.evaluation import ChunkEvaluator
-from jobrunner.dataset.records.folds import AggregateField, Partials
+from jobrunner.dataset.records.folds import ROWS_PER_GROUP_MIN, AggregateField, Partials
+from jobrunner.dataset.records.key_columns import canonical_keys
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn
 from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import concatenated, piece_bytes, take
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 
 _BUFFERED_ROWS_MAX = 8 * BATCH_ROWS
-
-# Below this, partial results take longer to shuffle than the rows.
-_ROWS_PER_GROUP_MIN = 4
 
 
 class ChunkFolder:
@@ -77,7 +74,7 @@ class ChunkFolder:
         self._buffered_rows = self._buffered_bytes = 0
         groups = groups_of(batch, batch.schema.names[: self._key_count])
         count = len(groups.first_rows)
-        if count * _ROWS_PER_GROUP_MIN > len(batch):
+        if count * ROWS_PER_GROUP_MIN > len(batch):
             # Stop trying once a full batch has had too many groups.
             self._should_fold = len(batch) < BATCH_ROWS
             return self._unfolded_pairs(_columns_of(batch), len(batch))
@@ -98,18 +95,15 @@ class ChunkFolder:
         return zip(self._keys(columns, rows), values, strict=True)
 
     def _keys(self, columns: Sequence[MixedColumn], rows: int) -> Iterable[object]:
-        fields = [column.values() for column in columns[: self._key_count]]
-        keys = _zip_columns(fields, rows, is_tuple=self._key.is_tuple)
-        if all(CANONICAL_TYPES.issuperset(map(type, values)) for values in fields):
-            return keys
-        return map(canonical, keys)  # Normalizes missing values and ambiguous datetimes.
+        fields = [canonical_keys(column.values()) for column in columns[: self._key_count]]
+        return _zip_columns(fields, rows, is_tuple=self._key.is_tuple)
 
 
 def _columns_of(batch: pa.RecordBatch) -> list[MixedColumn]:
     return [ArrowColumn([array]) for array in batch.columns]
 
 
-def _zip_columns(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> Iterable[Any]:
+def _zip_columns(columns: Sequence[Sequence[Any]], rows: int, *, is_tuple: bool) -> Iterable[Any]:
     if not columns:
         return repeat((), rows)
     if is_tuple:
@@ -120,7 +114,7 @@ def _zip_columns(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> 
 def _can_fold(reducer: str, data_type: pa.DataType) -> bool:
     is_number = pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_null(data_type)
     if reducer in ("Min", "Max"):
-        return bool(is_number or data_type in (pa.string(), pa.date32()))
+        return bool(is_number or data_type in (pa.string(), pa.date32(), pa.timestamp("us")))
     return reducer in ("Count", "First") or (reducer in ("Sum", "Mean") and is_number)
 
 

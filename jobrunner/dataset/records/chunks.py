@@ -7,37 +7,37 @@ in a failure report are those of the input record that it came from.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Container, Iterator, Sequence, Set
+from functools import cache, lru_cache
 from itertools import chain, groupby, islice, repeat
-from operator import attrgetter, countOf, setitem
+from operator import attrgetter, countOf, methodcaller, setitem
+from types import NoneType
 from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
 import pyarrow as pa
+from msgspec.structs import replace
 
-from jobrunner.data.columns.arrow import Integers
-from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
+from jobrunner.data.columns.arrow import Integers, struct_of
+from jobrunner.data.columns.object_reuse import CopiedRecords, item_bytes
 from jobrunner.data.columns.rows import shared_fields
 from jobrunner.data.formats.textual.jsonl import JsonStruct
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.origins import task_cursor
+from jobrunner.dataset.origins import mark_of_row, task_cursor
 from jobrunner.dataset.plan import Projection
-from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, ValueColumn
+from jobrunner.dataset.records.copies import copied_lists
+from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, PackedColumn, ValueColumn
 from jobrunner.dataset.tables.batches import columns_of
+from jobrunner.dataset.tables.packing import are_field_names, packed, pickled, unpacked
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.runtime.user_code import CursorMark, Steps
 
 _Error = TypeVar("_Error", bound=BaseException)
 
 _FIRST_CHUNK_ROWS = 16
-_CHUNK_ROWS_MAX = 2_048
-_CHUNK_BYTES = 8 << 20
-
-# Records between size samples. It is odd, in case large and small records alternate.
-_SIZE_SAMPLE_INTERVAL = 17
+_CHUNK_ROWS_MAX = 4_096
 
 _struct_fields = lru_cache(msgspec.structs.fields)
 
@@ -71,16 +71,28 @@ class Chunk(msgspec.Struct):
         return self.extracted[name]
 
     def take(self, rows: Integers) -> "Chunk":
-        if len(rows) == len(self):
+        """Return the chunk of these rows, which are in order, and may be repeated."""
+        has_repeats = not np.diff(rows).all()
+        if len(rows) == len(self) and not has_repeats:
             return self
+
+        take = methodcaller("repeated" if has_repeats else "take", rows)
         return Chunk(
             records=list(map(self.records.__getitem__, rows.tolist())),
             numbers=self.numbers[rows],
             mark=self.mark,
             are_dicts=self.are_dicts,
-            computed={name: column.take(rows) for name, column in self.computed.items()},
-            extracted={name: column.take(rows) for name, column in self.extracted.items()},
+            computed={name: take(column) for name, column in self.computed.items()},
+            extracted={} if has_repeats else {name: take(column) for name, column in self.extracted.items()},
         )
+
+    def pieces(self) -> Iterator["Chunk"]:
+        """Cut a chunk so that each piece fits in memory even if repeated rows no longer share their values."""
+        step = len(self)
+        if not np.diff(self.numbers).all():
+            most_repeated = np.searchsorted(self.numbers, [np.bincount(self.numbers).argmax()])
+            step = 1 + task().buffer_bytes // (1 + item_bytes(*self.take(most_repeated).rows()))
+        return map(self.take, np.split(np.arange(len(self)), range(step, len(self), step)))
 
     def exploded(self, name: str, lists: Sequence[Any]) -> Iterator["Chunk"]:
         """Yield chunks with a row for each item of each row's list, which becomes the field `name`."""
@@ -88,23 +100,41 @@ class Chunk(msgspec.Struct):
         parents = np.repeat(np.arange(len(self)), lengths)
         items = chain.from_iterable(lists)
 
+        # The lists themselves need not be repeated.
+        others = replace(self, computed=self.computed | {name: ArrowColumn([pa.nulls(len(self))])})
+
         for start in range(0, len(parents), _CHUNK_ROWS_MAX):
-            rows = parents[start : start + _CHUNK_ROWS_MAX]
-            values = ValueColumn(list(islice(items, len(rows))))
-            computed = {other: values if other == name else self.computed[other].take(rows) for other in self.computed}
-            records = list(map(self.records.__getitem__, rows.tolist()))
-
+            chunk = others.take(parents[start : start + _CHUNK_ROWS_MAX])
             task().progress()
-            yield Chunk(records, self.numbers[rows], self.mark, computed=computed | {name: values}, are_dicts=True)
+            yield replace(chunk, computed=chunk.computed | {name: ValueColumn(list(islice(items, len(chunk))))})
 
-    def unnested(self, projection: Projection) -> "Chunk | None":
-        """Unnest dicts as whole columns. Return None if the rows differ in their fields, or if names clash."""
+    def reshaped(self, projection: Projection) -> "Chunk | None":
+        """Drop, rename or unnest whole columns. Return None if the rows differ in their fields, or if names clash."""
         try:
             columns = _shared_fields(self.records) | self.computed
             computed = projection.other_columns(columns, lambda _, column: _shared_fields(column.values()))
         except (_UnequalFields, ExpressionError):
             return None
-        return Chunk([{}] * len(self), self.numbers, self.mark, computed=computed, are_dicts=True)
+        return Chunk([{}] * len(self), self.numbers, self.mark, computed=computed, are_dicts=True) if computed else None
+
+    def columns(self, names: Container[object] | None = None) -> dict[str, MixedColumn] | None:
+        """Return the fields among `names`, by default all. Return None unless all records are dicts with the same."""
+        try:
+            columns = _shared_fields(self.records) | self.computed
+        except _UnequalFields:
+            return None
+        return {name: column for name, column in columns.items() if names is None or name in names}
+
+    def packed(self, names: Container[object] | None) -> pa.Array:
+        """Return the records as a packed column without nulls. Dicts keep only the fields `names`, if it is given."""
+        columns = self.columns(names)
+        if columns is not None and are_field_names(list(columns)):
+            return struct_of({name: column.packed() for name, column in columns.items()}, len(self))
+
+        records = self.rows()
+        if names is not None and self.are_dicts:
+            records = [{name: row[name] for name in row if name in names} for row in records]
+        return pickled(records) if NoneType in map(type, records) else packed(records)
 
     def rows(self) -> list[Any]:
         """Return the records with their computed fields. Raises Fatal."""
@@ -167,61 +197,62 @@ def chunk_of_list(records: list[object]) -> Chunk:
 
 
 def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:
-    mark = task_cursor().mark()
     columns: dict[str, MixedColumn] = {name: ArrowColumn([array]) for name, array in columns_of(batch).items()}
-    return Chunk([{}] * len(batch), np.arange(len(batch)), lambda number: mark, computed=columns)
+    chunk = replace(chunk_without_positions([{}] * len(batch)), computed=columns)
+    source = mark_of_row(batch, 0).source
+    rows = cache(chunk.rows)
+    return replace(chunk, mark=lambda number: CursorMark(source, number, rows()[number])) if source else chunk
 
 
-def chunks_without_copies(records: Iterator[object]) -> Iterator[Chunk]:
-    """Yield chunks of records that nothing will modify, and that have no position in the input."""
-    no_position = CursorMark()
-    while True:
-        rows: list[object] = []
-        estimated_bytes = 0
-        while estimated_bytes <= _CHUNK_BYTES and len(rows) < _CHUNK_ROWS_MAX:
-            if not (step := list(islice(records, _SIZE_SAMPLE_INTERVAL))):
-                break
-            rows += step
-            estimated_bytes += item_bytes(step[0]) * len(step)
-
-        if not rows:
-            return
-        yield Chunk(rows, np.arange(len(rows)), lambda number: no_position)
+def chunk_without_positions(records: list[Any]) -> Chunk:
+    mark = task_cursor().mark()
+    return Chunk(records, np.arange(len(records)), lambda number: mark)
 
 
-def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
-    """Yield chunks of copies of the records. The copies share no mutable value with the originals."""
+def chunk_of_packed(records: pa.Array) -> Chunk:
+    """Undo `Chunk.packed`."""
+    if records.null_count or not pa.types.is_struct(records.type) or not records.type.num_fields:
+        return chunk_without_positions(unpacked(records))
+    return replace(chunk_without_positions([{}] * len(records)), computed=fields_of_packed(records))
+
+
+def fields_of_packed(rows: pa.StructArray) -> dict[str, MixedColumn]:
+    return {field.name: PackedColumn(array) for field, array in zip(rows.type, rows.flatten(), strict=True)}
+
+
+def chunk_of_copies(copies: CopiedRecords, used: Set[str] | None) -> Chunk:
+    columns = copies.columns()
+    if columns is None:
+        return chunk_without_positions(copies.records())
+
+    # The error for a misspelled name lists all fields.
+    kept = used if used is not None and columns.keys() >= used else columns
+    computed = {name: ValueColumn(values) for name, values in columns.items() if name in kept}
+    return replace(chunk_without_positions([{}] * len(copies)), computed=computed)
+
+
+def chunks_of(records: Iterator[object], used: Set[str] | None = None) -> Iterator[Chunk]:
+    """Yield chunks of copies of the records, with their input positions. They need only have the `used` fields."""
     context = task()
     cursor = task_cursor()
-    rows_max = _FIRST_CHUNK_ROWS
+    splits = []
+    marks = []
 
-    while True:
-        splits = []
-        marks = []
-        copies = []
-        estimated_bytes = 0
-        for record in islice(records, rows_max):
+    def traced_records() -> Iterator[object]:
+        for record in records:
             splits.append(context.split)
             marks.append(cursor.mark())
-            copies.append(copy_if_mutable(record))
-            if len(copies) % _SIZE_SAMPLE_INTERVAL == 1:
-                estimated_bytes += item_bytes(record) * _SIZE_SAMPLE_INTERVAL
-                if estimated_bytes > _CHUNK_BYTES:
-                    break
-        if not copies:
-            return
+            yield record
 
-        rows_max = min(4 * rows_max, _CHUNK_ROWS_MAX)
-        split_before = context.split
-        pinned_before = cursor.pinned
-
+    # Before it reads on, `copied_lists` restores the split and the cursor.
+    for copies in copied_lists(traced_records(), first_size=_FIRST_CHUNK_ROWS, used=used, as_dicts=False):
+        chunk = replace(chunk_of_copies(copies, used), mark=marks.__getitem__)
         start = 0
-        for split, same_split in groupby(splits):
+        for context.split, same_split in groupby(splits):
             end = start + len(list(same_split))
-            context.split = split
             cursor.pinned = marks[start]
-            yield Chunk(copies[start:end], np.arange(start, end), marks.__getitem__)
+            yield chunk.take(np.arange(start, end))
             start = end
 
-        context.split = split_before
-        cursor.pinned = pinned_before
+        splits = []
+        marks = []

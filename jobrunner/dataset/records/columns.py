@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Self
 from msgspec.structs import replace
 
 from jobrunner.data.columns.fields import Fields, as_row
-from jobrunner.data.formats.lazy_imports import np, object_reuse, pa
+from jobrunner.data.formats.lazy_imports import arrow, np, object_reuse, pa
 from jobrunner.dataset.expressions.tree import Expression, columns_in, field_path
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.operators import Operator, row_or_pair
+from jobrunner.dataset.operators import Operator, ToOutput, row_or_pair
 from jobrunner.dataset.plan import Projection
+from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.records.float_marks import marked_items
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
@@ -81,7 +82,7 @@ class ProjectFields(Projector, frozen=True):
 
     def _project(self, evaluator: "ChunkEvaluator", fields: FieldReader, shared: set[str], chunk: "Chunk") -> "Chunk":
         projection = self.projection
-        chunk = _with_dicts(chunk, self.method)
+        chunk = with_dicts(chunk, self.method)
 
         computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
         for name, column in computed.items():
@@ -95,8 +96,9 @@ class ProjectFields(Projector, frozen=True):
             return replace(chunk, computed=chunk.computed | computed)
 
         inputs = {name: chunk.column(name, fields) for name in projection.reads}
-        if projection.unnested and (unnested := chunk.unnested(projection)) is not None:
-            return unnested
+        has_columns = projection.unnested or inputs.keys() <= chunk.computed.keys()
+        if has_columns and (reshaped := chunk.reshaped(projection)) is not None:
+            return reshaped
 
         cache = {name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in inputs}
         # Clear the cache, because unnesting may add a field that was missing.
@@ -168,23 +170,21 @@ class Where(Operator, frozen=True):
         return bool(result)
 
 
-class KeepFields(Operator, frozen=True):
-    """Remove the fields that no later operator uses from each dict.
+class ToChunks(Operator, frozen=True):
+    """Collect copies of the records. If `names` is given, later operators use no other fields."""
 
-    Records stay whole until all `names` have been seen, because the error for a misspelled name lists all fields.
-    """
+    names: tuple[str, ...] | None
+    keeps_positions: bool = True  # Only expressions and functions need to know where each record comes from.
 
-    names: tuple[str, ...]
+    gives = "chunks"
 
-    def run(self, items: Iterator[object]) -> Iterator[object]:
-        unseen = set(self.names)
-        for record in items:
-            if type(record) is dict:
-                if unseen:
-                    unseen.difference_update(record)
-                else:
-                    record = {name: record[name] for name in self.names if name in record}
-            yield record
+    def run(self, items: Iterator[object]) -> Iterator["Chunk"]:
+        from jobrunner.dataset.records.chunks import chunk_of_copies, chunks_of
+
+        used = None if self.names is None else set(self.names)
+        if self.keeps_positions:
+            return chunks_of(items, used)
+        return (chunk_of_copies(copies, used) for copies in copied_lists(items, used=used, as_dicts=False))
 
 
 class Explode(Operator, frozen=True):
@@ -202,7 +202,7 @@ class Explode(Operator, frozen=True):
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         fields = FieldReader(self.method, [self.name])
         for any_chunk in items:
-            chunk = _with_dicts(any_chunk, self.method)
+            chunk = with_dicts(any_chunk, self.method)
             lists = chunk.column(self.name, fields).values()
             if countOf(map(type, lists), list) < len(lists):
                 lists = [self._items_of(value, chunk, row) for row, value in enumerate(lists)]
@@ -225,17 +225,6 @@ class Explode(Operator, frozen=True):
         return Fatal(f"{self.method}: the field {self.name!r} must be a list, a tuple, an array or None, not {shown}")
 
 
-class JoinedChunks(Operator, frozen=True):
-    """Collect the results of a shuffle join, which need no copies, because no function holds them."""
-
-    gives = "chunks"
-
-    def run(self, items: Iterator[object]) -> Iterator["Chunk"]:
-        from jobrunner.dataset.records.chunks import chunks_without_copies
-
-        return chunks_without_copies(items)
-
-
 class CopyRecords(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[object]:
         return map(object_reuse.copy_if_mutable, items)
@@ -252,7 +241,21 @@ class JsonToOutput(Operator, frozen=True):
             yield chunk.rows() if chunk.are_dicts else list(map(row_or_pair, chunk.replay(Steps())))
 
 
-def _with_dicts(chunk: "Chunk", method: str) -> "Chunk":
+class ChunksToOutput(JsonToOutput, frozen=True):
+    """Pass chunks to an output that infers their types. Packed columns reach it without becoming Python values."""
+
+    def run(self, items: Iterator["Chunk"]) -> Iterator[Any]:
+        from jobrunner.data.formats.values.row_buffer import as_bad_output
+
+        for chunk in (piece for whole in items for piece in whole.pieces()):
+            with as_bad_output():
+                if columns := chunk.columns():
+                    yield arrow.batch_of({name: columns[name].output_array(name) for name in columns}, len(chunk))
+                else:
+                    yield ToOutput().run(chunk.replay(Steps()))
+
+
+def with_dicts(chunk: "Chunk", method: str) -> "Chunk":
     """Convert the records of a chunk to dicts. Raises Fatal if one is not a row."""
     if chunk.are_dicts:
         return chunk

@@ -92,7 +92,7 @@ class ChunkEvaluator:
         expressions = dict(enumerate(self._expressions))
         results = {position: columns[each.name] for position, each in expressions.items() if isinstance(each, Column)}
         for names, positions in self._positions.items():
-            inputs = {name: self._converted(columns[name], name, chunk) for name in names}
+            inputs = {name: self.converted(columns[name], name, chunk) for name in names}
             batches = self._evaluate_by_type(inputs, chunk, untyped_nulls=self._branch_columns)
             for number, position in enumerate(positions):
                 results[position] = ArrowColumn.from_parts([(rows, arrays[number]) for rows, arrays in batches])
@@ -100,7 +100,7 @@ class ChunkEvaluator:
         task().progress()
         return [results[position] for position in expressions]
 
-    def _converted(self, column: MixedColumn, name: str, chunk: Chunk) -> ArrowColumn:
+    def converted(self, column: MixedColumn, name: str, chunk: Chunk) -> ArrowColumn:
         try:
             return column.in_arrow(name)
         except ColumnTypeError as error:

@@ -125,10 +125,7 @@ class SendFields(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         yield from items
-        fields = known_fields(self.steps)
-        # Different sets of fields need different keys, because `distinct` keeps one value per key.
-        key = f"\0{fields!a}".encode() if self.has_keys else None
-        yield key, _SentFields([fields])
+        yield b"" if self.has_keys else None, _SentFields([known_fields(self.steps)])
 
 
 class ReceiveFields(Operator, frozen=True):
@@ -136,7 +133,7 @@ class ReceiveFields(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         fields: KnownFields = {}
-        records = without_sent_fields(items, fields)
+        records = _without_sent_fields(items, fields)
 
         def received() -> KnownFields:
             # Drain the input, because a limit may have stopped before the markers.
@@ -148,7 +145,7 @@ class ReceiveFields(Operator, frozen=True):
         return chain(records)
 
 
-def without_sent_fields(records: Iterator[object], fields: KnownFields) -> Iterator[object]:
+def _without_sent_fields(records: Iterator[object], fields: KnownFields) -> Iterator[object]:
     """Yield the records of an earlier stage without the markers of `SendFields`, which are added to `fields`."""
     for record in records:
         if type(record) is _SentFields:

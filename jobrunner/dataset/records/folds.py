@@ -12,7 +12,6 @@ import os
 import tempfile
 from array import array
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from decimal import Decimal
 from numbers import Real
 from typing import IO, TYPE_CHECKING, Any
@@ -21,17 +20,26 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, np
-from jobrunner.dataset.keys import as_shuffle_key, with_fixed_offsets, with_original_zones
+from jobrunner.dataset.keys import are_canonical, as_shuffle_key, with_fixed_offsets, with_original_zones
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.context import task
 from jobrunner.support.errors import Fatal
+from jobrunner.support.system.imports import LazyModule
 
 if TYPE_CHECKING:
     import sqlite3
 
+    from jobrunner.engine.functions import keys as key_encoding
+else:
+    key_encoding = LazyModule("jobrunner.engine.functions.keys")  # It imports pyarrow.
+
 
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _BUFFERED_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
+
+
+# Below this, partial results take longer to shuffle than the rows.
+ROWS_PER_GROUP_MIN = 4
 
 
 class Partials(list[tuple[object, ...]]):
@@ -110,7 +118,7 @@ class _CompareAsInstants(reducers.BuiltinReducer, frozen=True):
     inner: reducers.BuiltinReducer
 
     def _gather(self, values: list[object]) -> object:
-        if any(issubclass(value_type, datetime | tuple) for value_type in set(map(type, values))):
+        if not are_canonical(values):
             # Python compares by wall clock, which repeats after DST.
             values = list(map(with_fixed_offsets, values))
         return self.inner._gather(values)
@@ -212,13 +220,11 @@ class _DistinctSet(reducers.BuiltinReducer, frozen=True):
     """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
 
     def _gather(self, values: list[object]) -> list[bytes]:
-        from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
-
+        keys = dict.fromkeys(values) if {str, int}.issuperset(map(type, values)) else map(as_shuffle_key, values)
         try:
-            encoded = encode_keys(list(map(as_shuffle_key, values)))
-        except UnsupportedKey as error:
+            return list(dict.fromkeys(map(key_encoding.encode_key, keys)))
+        except key_encoding.UnsupportedKey as error:
             raise TypeError(str(error)) from error
-        return list(dict.fromkeys(encoded.to_pylist()))
 
     def _merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
         if not isinstance(left, _SpillingSet):

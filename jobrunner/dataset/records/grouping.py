@@ -1,13 +1,11 @@
-"""Operators on both sides of a shuffle by key: those of `aggregate`, `map_groups`, `distinct` and `sort`.
+"""Operators on both sides of a shuffle by key: those of `aggregate` and `map_groups`.
 
 aggregate    Project or FoldChunks ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
 map_groups   ByKey or ByKeyThenOrder ─► shuffle ─► MapGroups
-distinct     ByValue ─► First() ─► shuffle ─► FirstOfGroups
-sort         ByOrder ─► shuffle by range ─► InOrder
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain, groupby, islice
+from itertools import chain, groupby, islice, repeat
 from operator import itemgetter
 from types import GeneratorType, NoneType
 from typing import Any
@@ -18,10 +16,10 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import np, object_reuse
 from jobrunner.dataset import operators
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.keys import CANONICAL_TYPES, as_shuffle_key, canonical, sort_encoder, with_original_zones
+from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, sort_encoder, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
-from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
-from jobrunner.dataset.records.joins import KeyFamily, KeyTypes, families_in, family_bits, mixed_key_errors
+from jobrunner.dataset.records.folds import ROWS_PER_GROUP_MIN, AggregateField, Partials, empty_result, fold_of
+from jobrunner.dataset.records.key_families import check_families, families_in, family_bits
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
@@ -39,10 +37,6 @@ _SEARCHED_PAIRS = 1_000  # How far `AddArrays` looks for an array.
 _GROUP_BYTES = 512  # The memory for the key and the containers of a partial result.
 
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
-_TOP_BYTES_MAX = 32 << 20  # The memory limit for the candidates of a top-N.
-
-# `ByOrder` gives this many consecutive records one position, since equal keys shuffle faster.
-_TIED_RECORDS = 256
 
 
 class Keyed(operators.Operator, frozen=True):
@@ -52,81 +46,6 @@ class Keyed(operators.Operator, frozen=True):
 class ByKey(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         return keyed_records(self.key, items)
-
-
-# --- distinct --------------------------------------------------------------------------------------------------------
-
-
-class ByValue(Keyed, frozen=True):
-    """Emit (key, record) pairs. The keys are converted by `as_shuffle_key`, so lists and dicts can be keys too."""
-
-    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        return ((as_shuffle_key(key), record) for key, record in keyed_records(self.key, items))
-
-
-class FirstOfGroups(operators.Operator, frozen=True):
-    def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
-        return (next(values) for _, values in items)
-
-
-# --- sort ------------------------------------------------------------------------------------------------------------
-
-
-class ByOrder(Keyed, frozen=True):
-    """Emit (encoded sort key, record) pairs. With `count`, drop records that cannot be among the first `count`.
-
-    Without `count`, a key ends with the record's position, so that equal keys can span several partitions.
-    """
-
-    descending: bool | tuple[bool, ...] = False
-    count: int = 0
-    branch: int = 0  # The index of this stage among the shuffle's inputs, and the first part of each position.
-
-    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        # The kinds of values in each key field, such as text or numbers.
-        families = set[KeyFamily]()
-        yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
-        # Every reduce task receives the key None first, and checks these key types.
-        yield None, sorted(families)
-
-    def _pairs(self, pairs: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
-        encode = sort_encoder(self.descending)
-        if self.count:
-            return self._smallest((encode(key), record) for key, record in pairs)
-        with_positions = zip(pairs, operators.run_positions(self.branch, _TIED_RECORDS), strict=False)
-        return ((encode(key) + position, record) for (key, record), position in with_positions)
-
-    def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
-        candidates: list[tuple[bytes, object]] = []
-        bound = b"\xff"  # Greater than any encoded key.
-        added_bytes = 0
-        for key, record in pairs:
-            if key >= bound:
-                continue
-            candidates.append((key, object_reuse.copy_if_mutable(record)))
-            added_bytes += len(key) + object_reuse.item_bytes(record)
-            if len(candidates) == 2 * self.count:
-                candidates = sorted(candidates, key=itemgetter(0))[: self.count]
-                bound, _ = candidates[-1]
-
-            if added_bytes > _TOP_BYTES_MAX:
-                # Pass the records to the shuffle, which can spill them.
-                yield from candidates
-                candidates = []
-                added_bytes = 0
-        yield from sorted(candidates, key=itemgetter(0))[: self.count]
-
-
-class InOrder(Keyed, frozen=True):
-    """Yield the sorted records of `ByOrder`, after checking that no key field mixes strings and numbers."""
-
-    has_headers = True  # The first group has the key None, and holds the key types that each map task has seen.
-
-    def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
-        key, headers = next(items)
-        assert key is None, key
-        _check_families("sort", self.key, set(chain.from_iterable(headers)))
-        return chain.from_iterable(map(itemgetter(1), items))
 
 
 # --- map_groups ------------------------------------------------------------------------------------------------------
@@ -217,13 +136,8 @@ def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> 
         if not seen_bits.issuperset(bits):
             seen_bits.update(bits)
             if len(seen_bits) > 1:
-                _check_families("map_groups", order, families_in(seen_bits, order))
+                check_families("map_groups", order, families_in(seen_bits, order))
         yield b"".join(pickles)
-
-
-def _check_families(method: str, key: Key, families: set[KeyFamily]) -> None:
-    for message in mixed_key_errors(method, (key, families)):
-        raise Fatal(message)
 
 
 # --- aggregate -------------------------------------------------------------------------------------------------------
@@ -350,9 +264,11 @@ class Aggregation(msgspec.Struct, frozen=True):
         kinds = {result.kind for result in self.results}
         return not kinds.isdisjoint({"Sum", "Mean"}) and kinds.isdisjoint({"Collect", "Distinct", "Quantile"})
 
-    def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
-        for partials in self.as_partials(key, iter(values)):
-            yield key, partials
+    def __call__(self, key: object, values: Iterable[Any]) -> Iterator[operators.Pair]:
+        rest = iter(values)
+        first_values = list(islice(rest, ROWS_PER_GROUP_MIN))
+        is_small = len(first_values) < ROWS_PER_GROUP_MIN
+        return zip(repeat(key), first_values if is_small else self.as_partials(key, chain(first_values, rest)))
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, with_text_uuids
+from jobrunner.dataset.keys import CANONICAL_TYPES, canonical
 from jobrunner.dataset.plan import Key
 from jobrunner.dataset.records.float_marks import on_unmarked_records
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
@@ -28,7 +28,7 @@ def keyed_records(key_spec: Key, records: Iterator[object]) -> Iterator[tuple[An
                 key = reader.recover(record, error)
                 read = reader.read
             if type(key) not in CANONICAL_TYPES:
-                key = canonical(with_text_uuids(key) if key_spec.has_text_uuids else key)
+                key = canonical(key)
             yield key, record
 
 

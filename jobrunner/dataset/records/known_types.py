@@ -16,13 +16,13 @@ from jobrunner.data.formats.lazy_imports import (
     arrow,
     arrow_types,
     inference,
-    object_reuse,
     pa,
     row_values,
     value_batches,
 )
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.operators import Filter, Operator, ToTypedRows, buffered_lists
+from jobrunner.dataset.operators import Filter, Operator, ToTypedRows
+from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.records.float_marks import (
     FieldPath,
     float32_paths,
@@ -136,13 +136,13 @@ class ToKnownTypes(Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        for records in buffered_lists(object_reuse.copied_rows(items)):
+        for copies in copied_lists(items):
             try:
-                fields = row_values.transpose(list(map(row_values.as_dict, records)))
-                yield arrow.batch_of(self._columns(fields), len(records))
+                fields = copies.columns() or row_values.transpose(list(map(row_values.as_dict, copies.records())))
+                yield arrow.batch_of(self._columns(fields), len(copies))
             except row_values.InvalidRowError:
                 # A join gives pairs if the records of its other side are not rows.
-                yield from value_batches.batches_of(records)
+                yield from value_batches.batches_of(copies.records())
             except arrow_types.ColumnTypeError as error:
                 raise Fatal(f"write: {error}") from None
 

@@ -3,8 +3,8 @@
 No result may depend on which rows share a batch. So each value has the Arrow type that it would have alone: a 1 stays
 an integer even if another row has 1.5, a Decimal keeps its scale, and a time keeps its zone.
 
-A field that was read from records is a `ValueColumn`, and the result of an expression is an `ArrowColumn`. Neither
-changes once it exists, and each converts itself to the other form at most once.
+A field that was read from records is a `ValueColumn`, one that has crossed a shuffle a `PackedColumn`, and the result
+of an expression an `ArrowColumn`. A column never changes, and converts itself to the other form at most once.
 """
 
 from abc import ABC, abstractmethod
@@ -37,13 +37,13 @@ from jobrunner.data.columns.rows import capture_row, column_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.records.float_marks import float32_paths, marked_at
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
+from jobrunner.dataset.tables.packing import PLAIN_TYPES, has_inferred_type, packed, plain_array, unpacked
 from jobrunner.support.errors import Fatal
 
 Part = tuple[Integers, pa.Array]  # Ascending row indices, and the values of those rows.
 
 _NO_ROWS = np.empty(0, np.int64)
-_SIMPLE_TYPES = frozenset({bool, int, float, str, bytes, date})
-_PLAIN_TYPES = _SIMPLE_TYPES | {NoneType, time, timedelta, Decimal, datetime, UUID, Float32}
+_SCALAR_CLASSES = {NoneType, bool, int, float, str, bytes, date, time, timedelta, Decimal, datetime, UUID, Float32}
 
 
 class MixedColumn(ABC):
@@ -68,6 +68,19 @@ class MixedColumn(ABC):
     @abstractmethod
     def copied(self) -> "MixedColumn":
         """Return a column that shares no mutable value with this one, since a later function may modify either."""
+
+    def repeated(self, rows: Integers) -> "MixedColumn":
+        """Like `take`, for rows that may occur many times. They share their values, which may be large."""
+        return ValueColumn(list(map(self.values().__getitem__, rows.tolist())))
+
+    def packed(self) -> pa.Array:
+        """Return the values as a packed column. Raises Fatal, BadValue."""
+        array = self.simple_array()
+        return array if array is not None and array.type in PLAIN_TYPES else packed(self.values())
+
+    def output_array(self, name: str) -> pa.Array:
+        """Return the values in the type that an output infers for them. Raises ColumnTypeError."""
+        return column_of(self.values(), None, name)
 
     def with_marked_floats(self) -> "MixedColumn":
         """Return a column whose Python values are `Float32`s wherever Arrow has computed that type."""
@@ -95,17 +108,7 @@ class ValueColumn(MixedColumn):
 
     @cached_property
     def _simple_array(self) -> pa.Array | None:
-        value_types = set(map(type, self._values)) - {NoneType}
-        if len(value_types) > 1 or not value_types <= _SIMPLE_TYPES:
-            return None
-
-        try:
-            array = column_of(self._values)
-        except ColumnTypeError:
-            return None
-
-        # One huge integer would change the type of the others.
-        return None if int in value_types and array.type != pa.int64() else array
+        return plain_array(self._values, set(map(type, self._values)) - {NoneType})
 
     def take(self, rows: Integers) -> MixedColumn:
         converted = None if self._converted is None else self._converted.take(rows)
@@ -117,6 +120,33 @@ class ValueColumn(MixedColumn):
         if IMMUTABLE.issuperset(map(type, self._values)):
             return self
         return ValueColumn(list(map(copy_if_mutable, self._values)), self._converted)
+
+
+class PackedColumn(ValueColumn):
+    """Values that are unpacked only if something reads them."""
+
+    def __init__(self, array: pa.Array) -> None:
+        self._array = array
+        self._converted = None
+
+    @cached_property
+    def _values(self) -> list[Any]:  # type: ignore[override]
+        return unpacked(self._array)
+
+    def simple_array(self) -> pa.Array | None:
+        return self._array if self._array.type in PLAIN_TYPES else super().simple_array()
+
+    def take(self, rows: Integers) -> MixedColumn:
+        return PackedColumn(self._array.take(number_column(rows)))
+
+    def copied(self) -> MixedColumn:
+        return PackedColumn(self._array)
+
+    def packed(self) -> pa.Array:
+        return self._array
+
+    def output_array(self, name: str) -> pa.Array:
+        return self._array if has_inferred_type(self._array) else super().output_array(name)
 
 
 class ArrowColumn(MixedColumn):
@@ -181,6 +211,10 @@ class ArrowColumn(MixedColumn):
             return ArrowColumn([self._arrays[0].take(number_column(rows))])
         return ArrowColumn(self._arrays, self._members[rows], self._offsets[rows])
 
+    def repeated(self, rows: Integers) -> MixedColumn:
+        # Python values would lose most other types.
+        return super().repeated(rows) if self.types in ([pa.string()], [pa.binary()]) else self.take(rows)
+
     def copied(self) -> MixedColumn:
         return ArrowColumn(self._arrays, self._members, self._offsets)
 
@@ -193,6 +227,10 @@ class ArrowColumn(MixedColumn):
         members = self._members.tolist() if len(self._arrays) > 1 else [0] * len(values)
         marked = [reduce(marked_at, paths[member], value) for value, member in zip(values, members, strict=True)]
         return ValueColumn(marked)
+
+    @property
+    def types(self) -> list[pa.DataType]:
+        return [array.type for array in self._arrays if array.null_count < len(array)]
 
     def type_codes(self, *, separates_nulls: bool) -> Integers | None:
         """Return a code for each row's type, or None if all have the same. With `separates_nulls`, a null gets 0."""
@@ -255,7 +293,7 @@ def _convert_each_type(values: list[Any], name: str) -> ArrowColumn:
 
 def _parts_of(values: list[Any], name: str) -> list[Part]:
     """Group the values by type, and convert each group to an Arrow array. Raises ColumnTypeError."""
-    if not _PLAIN_TYPES.issuperset(map(type, values)):
+    if not _SCALAR_CLASSES.issuperset(map(type, values)):
         values = [_plain_value(value, name) for value in values]
     signatures = list(map(_type_signature, values))
     numbers = {signature: number for number, signature in enumerate(dict.fromkeys(signatures))}

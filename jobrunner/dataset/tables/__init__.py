@@ -1,4 +1,4 @@
-"""The operators on Arrow record batches, which run wherever a dataset's schema is known.
+"""The operators on Arrow record batches, which import pyarrow. A submitter loads them only if its plan needs them.
 
     columns       expressions, explode and filters; conversion from Python values
     aggregation   aggregate and distinct
@@ -13,6 +13,7 @@
     folding       exact sums, minima and the other reductions of one column
     keys          comparing, numbering and hashing the rows of key columns
     batches       taking, concatenating and spilling batches
+    packing       columns that carry any Python values unchanged
 
 Kernels compute only row numbers from the keys. The other columns are gathered with `take`, so they can have any type.
 
@@ -21,6 +22,4 @@ later operation can observe that order, the planner carries hidden columns that 
 
 Each operator holds at most a few times `task().buffer_bytes` in memory, and spills the rest. The first operator of a
 stage may use up to `task().spare_bytes` instead, if that allowance is larger.
-
-These modules import pyarrow, so a submitter loads them only for a plan that has a schema.
 """

@@ -24,6 +24,7 @@ from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived, mark_of_row, slice_with_origin, with_joined_origins, yield_buffered
+from jobrunner.dataset.tables.packing import PACKED_PREFIX, in_common_type
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.runtime.user_code import CursorMark
 from jobrunner.support.system.imports import pc
@@ -84,12 +85,13 @@ def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = N
 
 
 def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """Concatenate one or more batches that have the same names and types."""
+    """Concatenate one or more batches that have the same names and, apart from packed columns, types."""
     if len(batches) == 1:
         return batches[0]
     columns = {}
     for number, name in enumerate(batches[0].schema.names):
-        columns[name] = _concatenated_column([batch.column(number) for batch in batches])
+        parts = [batch.column(number) for batch in batches]
+        columns[name] = _concatenated_column(in_common_type(parts) if name.startswith(PACKED_PREFIX) else parts)
     return batch_of(columns, sum(map(len, batches)))
 
 

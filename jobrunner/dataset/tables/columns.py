@@ -5,7 +5,6 @@ call for error messages. As with Python rows, a column that a batch lacks is Non
 A new batch is yielded through `derived`, which lets error reports trace its rows back to their input positions.
 """
 
-import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -16,7 +15,6 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NoPythonValue, array_of, batch_of, binary_column, pieces, python_values
 from jobrunner.data.columns.conversion import conform, conform_batch
-from jobrunner.data.columns.object_reuse import copied_rows
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
     ColumnTypeError,
@@ -25,7 +23,7 @@ from jobrunner.data.columns.types import (
     is_ordered_categorical,
     value_type,
 )
-from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.data.formats.values.batches import batch_of_copies
 from jobrunner.dataset import operators
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
@@ -36,6 +34,7 @@ from jobrunner.dataset.keys import as_shuffle_key, sort_encoder
 from jobrunner.dataset.origins import blame_batch_row, derived, task_cursor
 from jobrunner.dataset.plan import HIDDEN_PREFIX, Key, Projection, struct_fields
 from jobrunner.dataset.records.columns import Projector
+from jobrunner.dataset.records.copies import BATCH_RECORDS, copied_lists
 from jobrunner.dataset.records.key_reader import keyed_records
 from jobrunner.dataset.tables.batches import (
     GrowingSlices,
@@ -404,12 +403,12 @@ class ToBatches(operators.Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         unused = set(self.unused)
-        used = [sys.intern(name) for name in self.schema.names if name not in unused]
-        for rows in operators.buffered_lists(copied_rows(items, used), starts_small=self.starts_small):
+        first_size = 1 if self.starts_small else BATCH_RECORDS
+        for copies in copied_lists(items, first_size=first_size, used=set(self.schema.names) - unused):
             try:
-                yield batch_of_rows(rows, self.schema, unused=unused)
+                yield batch_of_copies(copies, self.schema, unused=unused)
             except ColumnTypeError as error:
-                raise blame(Fatal(f"{self.method}: {error}"), rows[error.row]) from None
+                raise blame(Fatal(f"{self.method}: {error}"), copies.records()[error.row]) from None
 
 
 class ConformBatches(operators.OnBatches, frozen=True):

@@ -33,6 +33,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.types import is_list, value_type
 from jobrunner.dataset.keys import as_shuffle_key
 from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, select_columns, take
+from jobrunner.dataset.tables.packing import with_nulls
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 from jobrunner.support.system.imports import pc
@@ -41,6 +42,7 @@ from jobrunner.support.system.imports import pc
 _CODES_MAX = 1 << 32
 
 _INT64_MAX = (1 << 63) - 1
+_FIXED_WIDTH_MAX = 40  # In bytes. That is enough for three encoded numbers or times.
 
 # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
 _HASH_SLICE_ROWS = 1 << 14
@@ -114,17 +116,18 @@ def comparable(column: pa.Array) -> pa.Array:
     return array_of(_ordered_numbers(column), pa.int64(), validity(column))
 
 
-def encoded_keys(values: Sequence[object]) -> pa.Array:
+def encoded_keys(values: Sequence[object], *, is_nested: bool = False) -> pa.Array:
     """Return byte strings that compare as Python values do in a shuffle, and null for None."""
-    is_present = np.array([value is not None for value in values], np.bool_)
-    return encode_keys(values).take(array_of(np.arange(len(values)), pa.int64(), is_present))
+    present = [value for value in values if value is not None]
+    valid = None if len(present) == len(values) else np.array([value is not None for value in values], np.bool_)
+    return with_nulls(encode_keys(present, is_nested), valid)
 
 
 def _nested_keys(column: pa.Array) -> pa.Array:
     """Return byte strings that compare like lists, maps or structs as tuples, in which None comes first."""
     if pa.types.is_struct(column.type):
         fields = [_delimited_keys(column.field(name)) for name in sorted(field.name for field in column.type)]
-        keys = _joined_bytes(*fields) if fields else pa.repeat(binary_scalar(b""), len(column))
+        keys = joined_bytes(*fields) if fields else pa.repeat(binary_scalar(b""), len(column))
     elif is_list(column.type) or pa.types.is_map(column.type):
         items, lengths = flattened(column)
         contents, item_offsets = binary_contents(_delimited_keys(items))
@@ -142,7 +145,7 @@ def _delimited_keys(column: pa.Array) -> pa.Array:
         escaped = values.cast(pa.binary())
         if len(escaped) and not binary_contents(escaped)[0].all():
             escaped = pc.replace_substring(escaped, b"\0", b"\0\xff")
-        keys = _joined_bytes(binary_scalar(_VALUE_TAG), escaped, binary_scalar(b"\0"))
+        keys = joined_bytes(binary_scalar(_VALUE_TAG), escaped, binary_scalar(b"\0"))
     else:
         # Big-endian numbers with an inverted sign bit sort as bytes do.
         digits = words_of(values)[:, ::-1].astype(">i8", order="C").view(np.uint8)
@@ -153,7 +156,7 @@ def _delimited_keys(column: pa.Array) -> pa.Array:
     return pc.if_else(values.is_valid(), keys, binary_scalar(_NULL_TAG)) if values.null_count else keys
 
 
-def _joined_bytes(*parts: pa.Array | pa.Scalar) -> pa.Array:
+def joined_bytes(*parts: pa.Array | pa.Scalar) -> pa.Array:
     return pc.binary_join_element_wise(*parts, binary_scalar(b""))
 
 
@@ -230,7 +233,7 @@ def _value_codes(column: pa.Array, valid: Mask | None, *, is_ordered: bool) -> C
     """Return the codes of a result of `comparable`. The codes of nulls are arbitrary, but below the limit."""
     numbers = as_int64(column)
     if numbers is None:
-        return _dictionary_codes(column, is_ordered=is_ordered)
+        return (_fixed_width_codes(column) if is_ordered else None) or _dictionary_codes(column, is_ordered=is_ordered)
     if valid is not None:
         numbers = np.where(valid, numbers, numbers[valid.argmax()])
     low = int(numbers.min())
@@ -238,6 +241,24 @@ def _value_codes(column: pa.Array, valid: Mask | None, *, is_ordered: bool) -> C
     if limit <= _CODES_MAX:
         return Codes(numbers - low, limit)
     return _dense_codes(numbers, np.argsort(numbers))
+
+
+def _fixed_width_codes(column: pa.Array) -> Codes | None:
+    """Rank short byte strings of one length, such as encoded numbers, as integers. Return None for other columns."""
+    if column.type != pa.binary():
+        return None
+    contents, offsets = binary_contents(column)
+    width = int(offsets[1])
+    if not 0 < width <= _FIXED_WIDTH_MAX or (np.diff(offsets) != width).any():
+        return None
+
+    codes = Codes(np.zeros(len(column), np.int64), 1)
+    for digits in np.ascontiguousarray(contents.reshape(-1, width).T):
+        low = digits.min()
+        if (base := int(digits.max() - low) + 1) > 1:
+            codes = _compacted(codes) if codes.limit * base > _INT64_MAX else codes
+            codes = Codes(codes.numbers * base + (digits - low), codes.limit * base)
+    return codes if codes.limit <= _CODES_MAX else _compacted(codes)
 
 
 def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:

@@ -52,8 +52,9 @@ from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.operators import Operator, buffered_lists
+from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import HIDDEN_PREFIX
+from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
     columns_of,
@@ -152,7 +153,9 @@ class NewRecords(Operator, frozen=True):
         table_columns = _known_columns()
         reader = _sequence_reader(self.rule)
         with _type_errors_as_fatal():
-            for rows in buffered_lists(map(row_values.capture_row, items)):
+            # The rows have been copied already.
+            for copies in copied_lists(map(row_values.capture_row, items), used=()):
+                rows = copies.records()
                 for name in list(reader.unseen):
                     reader.column(rows, name)
                 deletes = pa.nulls(len(rows))

@@ -14,7 +14,6 @@ import pyarrow as pa
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import batch_of
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.object_reuse import copied_rows
 from jobrunner.data.columns.types import ColumnTypeError, field_error
 from jobrunner.data.formats.lakehouse.formats import planned_output
 from jobrunner.data.formats.merge_rule import MergeRule
@@ -22,8 +21,9 @@ from jobrunner.data.formats.outputs import part_sink
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.formats.values.text_types import TextParseError, infer_type, parse_texts
 from jobrunner.dataset.expressions.arrays import is_true
-from jobrunner.dataset.operators import Operator, buffered_lists
+from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.origins import task_cursor
+from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
@@ -58,7 +58,8 @@ class RecordScreen(Operator, frozen=True):
                 marks.append(cursor.mark())
                 yield record
 
-        for records in buffered_lists(copied_rows(records_with_marks())):
+        for copies in copied_lists(records_with_marks()):
+            records = copies.records()
             mark_of = partial(_mark_of_record, marks, records)
             for part in self._valid_ranges(check, partial(check.records, records), len(records), mark_of):
                 yield from part

@@ -7,12 +7,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.data.columns.object_reuse import copied_rows
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.values.batches import BatchConversionError, batch_of_rows, batches_of
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.frames import batches_in, to_batch_format
-from jobrunner.dataset.operators import Group, buffered_lists, is_frame
+from jobrunner.dataset.operators import Group, is_frame
+from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.records.grouping import MapGroups, is_table
 from jobrunner.dataset.tables.batches import full_batches
 from jobrunner.engine.functions.context import task
@@ -56,7 +56,8 @@ class MapWholeGroups(MapGroups, frozen=True):
 
 
 def _to_batches(records: Iterable[object], schema: pa.Schema | None) -> Iterator[pa.RecordBatch]:
-    for rows in buffered_lists(copied_rows(records)):
+    for copies in copied_lists(iter(records)):
+        rows = copies.records()
         try:
             batches = list(batches_of(rows)) if schema is None else [batch_of_rows(rows, schema)]
         except (BatchConversionError, ColumnTypeError) as error:

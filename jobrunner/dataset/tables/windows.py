@@ -14,8 +14,11 @@ from jobrunner.data.columns.arrow import Integers, array_of, number_column
 from jobrunner.dataset.expressions.arrays import Numbers, is_true, repeated, to_plain
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, scaled_integers, to_exact
+from jobrunner.dataset.expressions.tree import RANKS, WindowCall
+from jobrunner.dataset.lineage import RowSchema
 from jobrunner.dataset.operators import OnBatches
-from jobrunner.dataset.tables.aggregation import GroupingSpec, ResultColumn, result_rows
+from jobrunner.dataset.plan import parse_field
+from jobrunner.dataset.tables.aggregation import GroupingSpec, ResultColumn, plan_reducer, result_rows
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
     concatenated,
@@ -25,6 +28,8 @@ from jobrunner.dataset.tables.batches import (
 from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.dataset.tables.keys import Groups, float_values, group_starts, groups_of
 from jobrunner.dataset.tables.sorting import with_group_starts
+from jobrunner.dataset.type_rules import reduced_type
+from jobrunner.engine.functions.reducers import Sum
 from jobrunner.support.errors import Fatal
 
 # Floats in runs up to this length are summed side by side, and longer runs one after another.
@@ -34,6 +39,34 @@ _SHORT_RUN_ROWS = 128
 class WindowOperator(OnBatches, frozen=True):
     name: str  # Of the new column.
     keys: tuple[str, ...]  # The columns of the partition.
+
+
+def window_operator(
+    window: WindowCall,
+    name: str,
+    *,
+    keys: tuple[str, ...],
+    order: tuple[str, ...],
+    source: str | None,
+    source_type: pa.DataType,
+) -> WindowOperator:
+    """Return the operator of a window, given the columns that hold its operands. Raises SpecError for a wrong type."""
+    if window.name == "row_number":
+        return NumberRows(name, keys)
+    if window.name in RANKS:
+        return RankRows(name, keys, order=order, is_dense=window.name == "dense_rank")
+    if window.name == "shift" and source is not None:
+        return ShiftValues(name, keys, source=source, distance=window.options["n"])
+
+    # Messages call the column by the user's name or expression.
+    shown = [str(parse_field(argument)) for argument in window.arguments]
+    reducer = window.options.get("reducer", Sum)(*shown)
+    data_type = reduced_type("window", reducer, RowSchema(dict.fromkeys(shown, source_type), is_open=False))
+    if window.name == "cum_sum" and source is not None:
+        return RunningSum(name, keys, source=source, type=data_type)
+
+    result = plan_reducer(reducer, source=source, source_type=source_type, result=pa.field(name, data_type))
+    return ReducePartitions(name, keys, result)
 
 
 def _run_lengths(starts: Integers, rows: int) -> Integers:

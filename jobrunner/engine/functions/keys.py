@@ -28,7 +28,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
-from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
 from itertools import chain, repeat
@@ -49,8 +48,10 @@ from jobrunner.data.columns.arrow import (
     binary_scalar,
     binary_spans,
     from_numpy,
+    integers_of,
     wrap_binary,
 )
+from jobrunner.data.columns.rows import column_of
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import TaskError
 from jobrunner.support.system.imports import pc
@@ -58,7 +59,7 @@ from jobrunner.support.system.imports import pc
 DECODABLE = frozenset({NoneType, int, str, bytes})
 
 _NONE, _NUMBER, _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = (bytes([tag]) for tag in (1, 3, 6, 7, 8, 9, 10, 11))
-_DURATION, _TIME, _UUID, _LAST = (bytes([tag]) for tag in (4, 5, 12, 13))
+_DURATION, _TIME, _UUID = (bytes([tag]) for tag in (4, 5, 12))
 _INT64 = _NUMBER + b"\x80"
 _MINUS_INFINITY = _NUMBER + b"\x7e"
 _INFINITY = _NUMBER + b"\x82"
@@ -90,12 +91,6 @@ _VECTORIZED_KEYS_MIN = 32
 
 class UnsupportedKey(TaskError):
     """A key of an unsupported type. Fields: `value` (truncated repr), `kind` (type name)."""
-
-
-class LastKey(Enum):
-    """A key that sorts after all others, for records that a shuffle must deliver last."""
-
-    LAST = 0
 
 
 def _unsupported(key: object, reason: str = "") -> UnsupportedKey:
@@ -296,7 +291,6 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
     timedelta: lambda key, nested: _DURATION + _encode_int(key // _MICROSECOND)[1:],
     UUID: lambda key, nested: _UUID + key.bytes,
     tuple: _encode_tuple,
-    LastKey: lambda key, nested: _LAST,
 }
 KEY_TYPES = frozenset(_ENCODERS)
 
@@ -326,8 +320,6 @@ def normalize_key(key: Any) -> Any:
         return timedelta(key.days, key.seconds, key.microseconds)
     if base is UUID:
         return UUID(int=key.int)
-    if base is LastKey:
-        return key
     if base not in (float, Decimal, Fraction):
         return decode_key(encode_key(key))
 
@@ -522,6 +514,13 @@ def _encode_int_list(keys: Sequence[int], nested: bool) -> pa.Array | None:
         return None
 
 
+def _encode_naive_datetimes(keys: Sequence[datetime], nested: bool) -> pa.Array | None:
+    if set(map(type, keys)) != {datetime} or any(map(attrgetter("tzinfo"), keys)):
+        return None
+    since_1970 = integers_of(column_of(keys))
+    return encode_ints(since_1970 + (datetime(1970, 1, 1) - _EPOCH) // _MICROSECOND, tag=_NAIVE)
+
+
 def _encode_tuples(keys: Sequence[tuple[object, ...]], nested: bool) -> pa.Array | None:
     if len(set(map(len, keys))) > 1 or not keys[0]:
         return None
@@ -535,15 +534,16 @@ _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], pa.Array | None]] = {
     int: _encode_int_list,
     str: _encode_strs,
     bytes: _encode_bytes_list,
+    datetime: _encode_naive_datetimes,
     tuple: _encode_tuples,
 }
 
 
-def encode_ints(numbers: Integers) -> pa.Array:
-    cells = np.empty((len(numbers), len(_INT64) + 8), np.uint8)
-    cells[:, : len(_INT64)] = np.frombuffer(_INT64, np.uint8)
+def encode_ints(numbers: Integers, *, tag: bytes = _INT64) -> pa.Array:
+    cells = np.empty((len(numbers), len(tag) + 8), np.uint8)
+    cells[:, : len(tag)] = np.frombuffer(tag, np.uint8)
     big_endian = (numbers.view(np.uint64) ^ np.uint64(_SIGN_BIT)).astype(">u8")
-    cells[:, len(_INT64) :] = big_endian.view(np.uint8).reshape(-1, 8)
+    cells[:, len(tag) :] = big_endian.view(np.uint8).reshape(-1, 8)
     return fixed_width(cells)
 
 

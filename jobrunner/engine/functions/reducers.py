@@ -20,7 +20,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
-from datetime import timedelta
+from datetime import date, datetime, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation, localcontext
 from functools import lru_cache, reduce
 from itertools import chain
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from jobrunner.dataset.expressions import tree
 
 _NAN = float("nan")
-_TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
+_TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes, date, datetime})
 
 # numpy's and pandas' "not a time" compares like a NaN.
 _NAT_TYPES = ("datetime64", "NaTType")
@@ -446,8 +446,8 @@ def _without_numpy_numbers(value: Any) -> Any:
 
 
 def _min_or_max(choose: Callable[..., object], values: list[object]) -> object:
-    if len(values) == 1:
-        return values[0]
+    if len(values) == 1 or _TYPES_WITHOUT_NAN.issuperset(map(type, values)):
+        return choose(values)
     comparable, key = _comparable(values)
     return choose(comparable, key=key, default=values[0])
 
@@ -465,6 +465,8 @@ class Min(WindowReducer, frozen=True):
     def _fold(self, partials: list[object]) -> object:
         return _min_or_max(min, partials)
 
+    _gather = _fold  # type: ignore[assignment]
+
     def _merge(self, left: object, right: object) -> object:
         return self._fold([left, right])
 
@@ -481,6 +483,8 @@ class Max(WindowReducer, frozen=True):
 
     def _fold(self, partials: list[object]) -> object:
         return _min_or_max(max, partials)
+
+    _gather = _fold  # type: ignore[assignment]
 
     def _merge(self, left: object, right: object) -> object:
         return self._fold([left, right])

@@ -55,7 +55,6 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     with_timeout: tuple[object, ...] = ()  # Those of `functions` that have a timeout.
     has_expensive_calls: bool = False  # Whether `is_expensive` holds for one of `functions`, given its options.
     stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.
-    takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.
 
 
 def traits_of(function: object) -> FunctionTraits:

@@ -3,14 +3,14 @@
 A join is split by dividing one of its `sides`. Its header rows (field names and key types) must still reach every task.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.engine.functions.traits import traits_of, user_functions
+from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
-from jobrunner.protocol.client import EDGES_MAX, EdgeKind, StageSpec, may_have_fewer_tasks, one_to_one_group
+from jobrunner.protocol.client import StageSpec, may_have_fewer_tasks, one_to_one_group
 from jobrunner.protocol.values import BalancingRule
 
 # Rows may take this many times more space in memory than in a block file.
@@ -37,7 +37,7 @@ def balancing_rules(
                 # A user's function may be slow even on a small input.
                 bytes_min = 1
             rule = BalancingRule(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
-        rule = _with_join_sides(rule, stage, edges=len(spec.edges))
+        rule = replace(rule, sides=stage.sides)
         if rule.coalesces or rule.sides:
             rules[spec.name] = rule
     return rules
@@ -48,21 +48,3 @@ def _calls_user_code(stage: Stage) -> bool:
     if stage.is_inserted or is_built_in_reducer(stage.function):
         return False
     return bool(user_functions(stage.function))
-
-
-def _with_join_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRule:
-    if not (stage.sides and traits_of(stage.function).takes_headers):
-        return replace(rule, sides=stage.sides)
-    # Each divided edge needs an extra edge for its header rows, and an attempt has at most EDGES_MAX edges.
-    sides = tuple(side for side in stage.sides if edges + len(side) <= EDGES_MAX)
-    return replace(rule, sides=sides, has_headers=True)
-
-
-def stages_with_headers(specs: Sequence[StageSpec], rules: Mapping[str, BalancingRule]) -> Container[str]:
-    """Return the stages with a header partition: sources of header edges, and parents of joins that may be split."""
-    names = {edge.source for spec in specs for edge in spec.edges if edge.kind is EdgeKind.HEADERS}
-    for spec in specs:
-        rule = rules.get(spec.name)
-        if rule is not None and rule.has_headers:
-            names.update(spec.edges[position].source for side in rule.sides for position in side)
-    return names

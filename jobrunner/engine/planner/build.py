@@ -19,7 +19,7 @@ from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.graph.limits import stage_request
 from jobrunner.engine.graph.stages import JobGraph, Stage
-from jobrunner.engine.planner.balancing import balancing_rules, stages_with_headers
+from jobrunner.engine.planner.balancing import balancing_rules
 from jobrunner.engine.planner.counts import STAGE_TASKS
 from jobrunner.engine.planner.packing import Split
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
@@ -316,7 +316,7 @@ class _StagePlanner:
         # Do not coalesce below the minimum task count.
         for name in rules.keys() & self._tasks_min.keys():
             rules[name] = replace(rules[name], slots=self._tasks_min[name])
-        with_headers = stages_with_headers(specs, rules)
+        with_headers = {edge.source for spec in specs for edge in spec.edges if edge.kind is EdgeKind.HEADERS}
         return [
             replace(spec, balancing=rules.get(spec.name), header_partitions=int(spec.name in with_headers))
             for spec in specs

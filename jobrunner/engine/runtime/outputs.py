@@ -14,6 +14,7 @@ its rows to a side stage, so that each partition directory gets a few large file
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 from typing import Any, BinaryIO, TypeAlias, cast
@@ -27,6 +28,7 @@ from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.rows import capture_row, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
+from jobrunner.data.formats.inputs import rows_of
 from jobrunner.data.formats.outputs import BadOutput, PartWriter, part_sink, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import PartFileSplitter
@@ -238,13 +240,23 @@ class FinalOutputs:
             writer.write_pairs(items)
         return writer.records
 
-    def write_row_lists(self, lists: Iterable[list[dict[str, Any]]]) -> int:
-        """Write lists of rows without copying them, and return the number of rows. No list may be empty."""
+    def write_row_lists(self, lists: Iterable[list[dict[str, Any]] | pa.RecordBatch | Iterator[object]]) -> int:
+        """Write lists of rows that need no copy, batches, or iterators of any records. None may be empty.
+
+        Return the number of records.
+        """
         rest = iter(lists)
         first = next(rest, None)
         if first is None:
             return self._write_nothing()
-        return self._write_rows(lambda buffer: list(map(buffer.add_rows, chain((first,), rest))))
+
+        if isinstance(first, Iterator):
+            record = next(first)
+            first = chain((record,), first)
+            if not is_row(record):
+                others = (rows_of(rows) if isinstance(rows, pa.RecordBatch) else rows for rows in rest)
+                return self.write(chain(first, chain.from_iterable(others)))
+        return self._write_rows(lambda buffer: list(map(partial(_add_chunk, buffer), chain((first,), rest))))
 
     def write_batches(self, batches: Iterable[pa.RecordBatch]) -> int:
         """Write the rows of record batches, whatever their columns, and return their number."""
@@ -351,12 +363,7 @@ class FinalOutputs:
     def _add_named(self, name: str, chunk: Chunk) -> None:
         if name not in self._buffers:
             self._buffers[name] = self._buffer(name)
-        if isinstance(chunk, list):
-            self._buffers[name].add_rows(chunk)
-        elif isinstance(chunk, tuple):
-            self._buffers[name].add_serialized(chunk)
-        else:
-            self._buffers[name].add_table(chunk)
+        _add_chunk(self._buffers[name], chunk)
 
     def finish(self, input_digest: int, tally: TallyFunction) -> OutputResult | MapResult:
         """Write the named outputs, make all files durable, and return the attempt's report."""
@@ -455,6 +462,17 @@ class _RegroupedOutputs(FinalOutputs):
         partitions = (next_partition() for _ in range(stage.regroup_writers))
         summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
         return block_report(self._start, summary, input_digest, tally, has_weights=False)
+
+
+def _add_chunk(buffer: RowBuffer, chunk: Chunk | Iterator[object]) -> None:
+    if isinstance(chunk, list):
+        buffer.add_rows(chunk)
+    elif isinstance(chunk, tuple):
+        buffer.add_serialized(chunk)
+    elif isinstance(chunk, Iterator):
+        buffer.add_all(chunk)
+    else:
+        buffer.add_table(chunk)
 
 
 def block_report(

@@ -180,8 +180,6 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         is_reduced=code.reduce is not None,
         range_bounds=range_bounds,
         groups=GroupIterator(StepTimer(task.progress)),
-        has_headers=traits_of(code.reduce).takes_headers,
-        header_partitions=stage.header_partitions,
     )
 
 

@@ -219,7 +219,7 @@ class RecordCursor:
         self._records = records
         return self._step
 
-    def mark(self, *, is_durable: bool = True) -> CursorMark:
+    def mark(self, is_durable: bool = True) -> CursorMark:
         """Return a mark for the current record. Unless `is_durable`, it is valid only until the cursor advances."""
         if self.pinned is not None:
             return self.pinned

@@ -106,6 +106,41 @@ def test_key_filter_is_built_again_after_worker_and_leader_are_killed(tmp_path: 
     assert building.attempts["started"] > 1
 
 
+def test_records_of_mixed_types_survive_kills_and_resume(tmp_path: Path) -> None:
+    gate, waiting = tmp_path / "gate", tmp_path / "waiting"
+
+    def parse(number: int) -> dict[str, object]:
+        return {"id": number % 300, "value": [number, str(number), {number}, None][number // 100]}
+
+    def hold_and_fail(row: object) -> None:
+        while not gate.exists():
+            waiting.touch()
+            jr.task().progress()
+            time.sleep(0.02)
+        raise jr.Fatal("a bug")
+
+    names = jr.from_items([{"id": 7, "name": "seven"}])
+    rows = jr.from_items(range(400)).map(parse).distinct("id").join(names, "id", how="left").sort("id", descending=True)
+    with cluster_for(tmp_path, masters=3, workers=1, slots=2) as cluster, ThreadPoolExecutor() as pool:
+        options = {"cluster": cluster.directory, "reducers": 2}
+        first_run = pool.submit(rows.map(hold_and_fail).collect, **options)
+        try:
+            wait_until(lambda: waiting.exists() or first_run.done(), what="the last stage")
+            cluster.kill_worker(0)
+            (cluster.directory / "worker-0").rename(tmp_path / "lost disk")
+            cluster.kill_leader()
+        finally:
+            gate.touch()
+        cluster.start_missing()
+        with pytest.raises(jr.TaskError, match="a bug"):
+            first_run.result(180)
+
+        found = rows.map(dict).collect(resume=True, **options)
+        parsing = cluster.client.job(cluster.client.jobs()[0].id).status().stages[0]
+        assert parsing.reused == parsing.tasks > 1
+    assert found == [parse(number) | {"name": "seven" if number == 7 else None} for number in reversed(range(300))]
+
+
 def test_status_names_functions_and_masters_find_a_misspelled_field(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Sale:

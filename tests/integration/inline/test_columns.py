@@ -234,8 +234,8 @@ def test_field_of_any_name_is_read_while_others_are_skipped(tmp_path: Path, name
 
 
 def test_each_named_field_is_converted_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    conversions = mock.Mock(wraps=mixed_columns.column_of)
-    monkeypatch.setattr(mixed_columns, "column_of", conversions)
+    conversions = mock.Mock(wraps=mixed_columns.plain_array)
+    monkeypatch.setattr(mixed_columns, "plain_array", conversions)
     rows = json_lines(tmp_path / "in", [row | {"other": "x"} for row in NUMBERS]).filter(c("n") >= 10)
     totals = rows.with_columns(m=c("n") + 1).groupby("third").aggregate(m=jr.Sum("m"), n=jr.Max("n"))
     assert collect(totals, mappers=1)[0] == {"third": 0, "m": sum(range(13, 101, 3)), "n": 99}

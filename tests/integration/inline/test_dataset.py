@@ -18,7 +18,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.dataset.records import folds, joins
+from jobrunner.dataset.records import folds
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints
 from jobrunner.engine.shipping.bundle import pickle_code
@@ -101,11 +101,11 @@ def test_dataset_used_twice_is_computed_once(tmp_path: Path) -> None:
 
 def test_small_local_side_is_broadcast_by_default(tmp_path: Path) -> None:
     orders, small = jr.read_json("orders"), jr.read_csv(write(tmp_path / "a.csv", "customer\nann\n"))
-    assert "(broadcast)" in orders.join(small.filter(bool), on="customer").explain()
+    assert "(shuffle)" not in orders.join(small.filter(bool), on="customer").explain()
     many = jr.read_csv(write(tmp_path / "b.csv", "customer\n" + "a\n" * 300_000))
     for joined in (orders.join(many, "customer"), orders.join(small.map(dict), "customer"),
                    orders.join(small, "customer", broadcast=False)):  # fmt: skip
-        assert "(broadcast)" not in joined.explain()
+        assert "(shuffle)" in joined.explain()
 
 
 def test_stage_functions_do_not_depend_on_lines_or_later_steps() -> None:
@@ -382,9 +382,10 @@ def test_broadcast_join_before_aggregate_drops_only_unused_fields(repeats: int) 
 
 def test_right_records_of_one_key_move_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """tests/faults/crash/test_datasets.py has skewed joins under a memory limit."""
-    monkeypatch.setattr(joins, "_IN_MEMORY_BYTES_MAX", 1_000)
-    right = jr.from_items([{"k": k, "r": r} for k in (1, 2) for r in range(150)])
-    rows = collect(jr.from_items([{"k": 1, "l": 0}, {"k": 1, "l": 1}]).join(right, "k", how="outer"))
+    monkeypatch.setattr("jobrunner.dataset.tables.joins.fits_in_memory", lambda stored: False)
+    right = jr.from_items([{"k": k, "r": r, "note": "x" * 999 if r < 99 else r} for k in (1, 2) for r in range(150)])
+    joined = jr.from_items([{"k": 1, "l": 0}, {"k": 1, "l": 1}]).join(right, "k", how="outer")
+    rows = joined.collect(inline=True, settings={"shuffle.buffer_bytes_max": 65_536})
     assert [(row["l"], row["r"]) for row in rows] == [(left, r) for left in (0, 1, None) for r in range(150)]
 
 

@@ -694,8 +694,7 @@ def test_groups_are_right_however_rarely_keys_repeat(groups: int) -> None:
 
 
 @pytest.mark.parametrize("is_typed", [True, False])
-def test_top_rows_that_outgrow_the_buffer_spill(is_typed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobrunner.dataset.records.grouping._TOP_BYTES_MAX", 30_000)
+def test_top_rows_that_outgrow_the_buffer_spill(is_typed: bool) -> None:
     rows = [{"score": n * 7 % 10, "text": str(n) * 3_000} for n in range(100)]
     table = pa.Table.from_pylist(rows)
     batches = jr.from_arrow(table).map_batches(lambda batch: batch, 5, schema=table.schema if is_typed else None)

@@ -25,7 +25,7 @@ _COALESCING = BalancingRule(task_bytes_min=20, task_bytes_max=1_000, slots=4)
 
 def skewed_join(splits: int, reduces: int) -> list[StageSpec]:
     """Return a join with a fixed number of tasks, whose left side has two edges. It needs three splits."""
-    rule = BalancingRule(sides=((0, 1), (2,)), has_headers=True)
+    rule = BalancingRule(sides=((0, 1), (2,)))
     join = stage("join", reduces, ("left", SHUFFLE), ("more", SHUFFLE), ("right", SHUFFLE), output="main")
     return [
         stage("left", splits - 2),
@@ -104,10 +104,7 @@ class _Reading:
         found = Counter[tuple[Block, ...]]()
         for task in range(table.spec.tasks):
             blocks = self._blocks_of(table, task)
-            found.update(_meetings([block for block in blocks if block[2] < planned.tasks], lefts))
-            with_headers = {(name, number) for name, number, _ in blocks}
-            if rule.has_headers and with_headers != {(name, number) for name, number, _ in everything}:
-                raise Broken(f"{planned.name}/{task} lacks the headers of some maps")
+            found.update(_meetings(blocks, lefts))
         wanted = Counter(_meetings(everything, lefts))
         if found != wanted:
             wrong = f"never {list(wanted - found)[:3]}, too often {list(found - wanted)[:3]}"

@@ -624,12 +624,8 @@ class _Generator:
         return relation
 
     def _with_windows(self, relation: Relation, *, keys: list[str], order: list[str]) -> Relation:
-        # A window needs a schema, so the path of Python values must declare one.
-        types = {name: column.type or column.kind.widest for name, column in relation.columns.items()}
-        if any(map(is_unstable, types.values())):
+        if any(is_unstable(column.type or column.kind.widest) for column in relation.columns.values()):
             raise Unsuitable
-        fields = ", ".join(f"({name!r}, {type_code(type)})" for name, type in types.items())
-        declaration = f"map(lambda row: row, schema=pa.schema([{fields}]))"
 
         expressions = self._expressions(relation)
         operands: list[Term] = []
@@ -644,7 +640,6 @@ class _Generator:
             relation.columns | {name: Column(term.kind) for name, term in windows.items()},
             select=", ".join([relation.names, *(f"{term.sql} AS {name}" for name, term in windows.items())]),
             rest=f"FROM {expressions.rows}",
-            python_call=f"{declaration}.{call}{IDENTITY}",
         )
 
         for name, term in windows.items():

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Callable
+from decimal import Decimal
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -28,9 +29,10 @@ def shuffles(rows: Rows) -> int:
 
 
 @pytest.mark.parametrize("batch_bytes", [1, 70, 1 << 20])
-def test_results_do_not_depend_on_the_batches(batch_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("rows", [ROWS, ROWS.map(dict)], ids=["table", "records"])
+def test_results_do_not_depend_on_the_batches(rows: Rows, batch_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorting, "piece_bytes", lambda per_buffer=0: batch_bytes)
-    result = ROWS.select(
+    result = rows.select(
         number=NUMBER,
         rank=jr.rank().over("user", order_by="time", descending=True),
         dense=jr.dense_rank().over("user", order_by="time"),
@@ -105,7 +107,6 @@ def test_sum_is_exact_or_fails(function: Any) -> None:
         (lambda: jr.row_number().over(order_by="a", descending=[True, False]), "one item for each"),
         (lambda: ROWS.sort(NUMBER), "first write with_columns("),
         (lambda: ROWS.aggregate(x=jr.Max(NUMBER)).schema, "first write with_columns("),
-        (lambda: ROWS.map(dict).select(x=NUMBER).schema, "pass schema="),
         (lambda: ROWS.select(x=c("user").cum_sum().over()).schema, "needs numbers"),
         (lambda: ROWS.select(x=jr.Count().over("usr")).schema, "did you mean 'user'"),
         (lambda: ROWS.with_row_index("n").schema, "pass another name"),
@@ -143,3 +144,20 @@ def test_incremental_load_needs_per_run(step: Callable[[Rows], Rows], tmp_path: 
         if night == 1:
             (landing / "2.csv").touch()
     assert jr.read_delta(tmp_path / "table").count() == 1
+
+
+def test_values_without_a_schema_are_summed_in_the_common_type_of_all_tasks() -> None:
+    def window(function: Any, *values: object) -> list[object]:
+        rows = jr.from_items([{"v": value} for value in values]).select(x=function.over())
+        return [row["x"] for row in rows.collect(inline=True, mappers=3)]
+
+    assert repr(window(c("v").cum_sum(), 1, None, 2.5)) == "[1.0, 1.0, 3.5]"
+    assert str(window(jr.Sum("v"), Decimal("1.50"), Decimal("2.1"))[0]) == "3.60"
+    assert window(jr.Count("v"), {1}, None, "x") == [2, 2, 2]
+    assert window(jr.Max("v"), None) == [None]
+    with pytest.raises(jr.TaskError, match="int64, string; cast"):
+        window(jr.Max("v"), 1, "x")
+    with pytest.raises(jr.TaskError, match=r"Sum.*'v'"):
+        window(jr.Sum("v"), "x")
+    with pytest.raises(jr.TaskError, match="no record has the field 'w'"):
+        window(jr.Sum("w"), 1)

@@ -270,7 +270,7 @@ class JsonReader(LineReader):
         self.options = options
         self._hints = hints_of(options)  # Internal options that a dataset's planner sets.
         self._decodes_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
-        self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
+        self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column, *self._hints.joined_fields}
 
     def _split_block(self, data: bytes) -> Iterator[bytes]:
         # A dataset converts each list of records to one record batch.

@@ -5,8 +5,10 @@ split size. Here, a new batch starts whenever the current type cannot represent 
 batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """
 
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain, pairwise
@@ -15,12 +17,19 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import batch_of, binary_column, struct_of, text_column
+from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
 from jobrunner.data.columns.conversion import conform, first_failure
 from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import datetime_types, type_of
-from jobrunner.data.columns.object_reuse import is_pair, is_row
-from jobrunner.data.columns.rows import as_dict, column_of, field_values, plain_copy, shared_fields
+from jobrunner.data.columns.object_reuse import CopiedRecords, is_pair, is_row
+from jobrunner.data.columns.rows import (
+    as_dict,
+    column_of,
+    plain_copy,
+    shared_fields,
+    struct_of_fields,
+    transpose,
+)
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.column_types import SCALE
@@ -44,16 +53,11 @@ def batch_of_rows(rows: Sequence[Any], schema: pa.Schema, *, unused: Set[str] = 
     names the field, and its `row` is the index of the first row that does not fit. The `unused` fields of the schema
     are left out, and their values are not checked.
     """
-    row_type = pa.struct([field for field in schema if field.name not in unused])
 
     def convert(start: int, end: int) -> pa.Array:
         try:
             dicts = [row if type(row) is dict else as_dict(row) for row in rows[start:end]]
-            if not unused or not set(schema.names).issuperset(chain.from_iterable(dicts)):
-                return column_of(dicts, pa.struct(list(schema)))
-
-            columns = {each.name: column_of(field_values(dicts, each.name), each.type, each.name) for each in row_type}
-            return conform(struct_of(columns, len(dicts)), row_type)
+            return _struct_of_used(transpose(dicts, names_max=sys.maxsize) if dicts else {}, len(dicts), schema, unused)
         except ColumnTypeError as error:
             error.row = start
             raise
@@ -66,6 +70,24 @@ def batch_of_rows(rows: Sequence[Any], schema: pa.Schema, *, unused: Set[str] = 
         convert(row, row + 1)
         raise
     return pa.RecordBatch.from_struct_array(column).replace_schema_metadata(schema.metadata)
+
+
+def batch_of_copies(copies: CopiedRecords, schema: pa.Schema, *, unused: Set[str] = frozenset()) -> pa.RecordBatch:
+    """Like `batch_of_rows`, which is needed only for uneven rows, and to find one that does not fit."""
+    with suppress(ColumnTypeError):
+        if fields := copies.columns():
+            return pa.RecordBatch.from_struct_array(_struct_of_used(fields, len(copies), schema, unused))
+    return batch_of_rows(copies.records(), schema, unused=unused)
+
+
+def _struct_of_used(fields: Mapping[str, Sequence[object]], rows: int, schema: pa.Schema, unused: Set[str]) -> pa.Array:
+    # The error for an unknown field lists the whole schema.
+    if not fields.keys() <= set(schema.names):
+        unused = set()
+
+    row_type = pa.struct([field for field in schema if field.name not in unused])
+    used = {name: values for name, values in fields.items() if name not in unused}
+    return conform(struct_of_fields(used, rows, row_type, ""), row_type)
 
 
 def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[pa.RecordBatch]:

@@ -32,7 +32,6 @@ from jobrunner.data.storage.urls import (
     shown_url,
 )
 from jobrunner.engine.functions.pickling import memo_class_count
-from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.build import with_splits
@@ -433,8 +432,7 @@ def _function_roles(stage: Stage, source: int) -> dict[str, object]:
         "map function": functions.map,
         "combine function": combiner_of(functions),
         "partition function": functions.partition,
-        # With `takes_headers`, maps send the values of the key None to every reduce task.
-        "kind of reduce function": (functions.reduce is not None, traits_of(functions.reduce).takes_headers),
+        "kind of reduce function": functions.reduce is not None,
     }
 
 

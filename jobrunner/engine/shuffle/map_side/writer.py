@@ -7,15 +7,13 @@ Rows are pairs encoded as Arrow columns. To fold them is to combine the rows of 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
 from pathlib import Path
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, binary_scalar, number_column, offsets_of, pieces
-from jobrunner.engine.functions.keys import encode_key
+from jobrunner.data.columns.arrow import Integers, number_column, offsets_of, pieces
 from jobrunner.engine.functions.reducers import Distinct
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
@@ -67,7 +65,6 @@ from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
-from jobrunner.support.system.imports import pc
 
 
 class BlockSummary(msgspec.Struct, frozen=True):
@@ -144,8 +141,6 @@ class MapOutputWriter:
         is_reduced: bool = True,
         range_bounds: Sequence[bytes] | None = None,
         groups: GroupIterator | None = None,
-        has_headers: bool = False,
-        header_partitions: int = 0,
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
@@ -153,8 +148,7 @@ class MapOutputWriter:
         writer calls their setup() and close(). Keys are partitioned by `range_bounds` (the encoded first key of each
         later reducer) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers do
         not group the pairs, so equal keys such as 1 and 1.0 keep their own forms. `groups` feeds each key's values
-        to a combine function. With `has_headers`, rows with the key None (headers) go to every reducer,
-        and to the `header_partitions` that follow the reducers' partitions.
+        to a combine function.
         """
         assert range_bounds is None or len(range_bounds) == reducers - 1
         self._scratch = Path(scratch_dir)
@@ -165,8 +159,6 @@ class MapOutputWriter:
         self._plan = plan
         self._partition_fn = partition_fn
         self._range_bounds = range_bounds
-        self._has_headers = has_headers
-        self._header_partitions = header_partitions
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
 
         self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for pending rows.
@@ -183,7 +175,6 @@ class MapOutputWriter:
         self._is_ended = False
         self._pending: list[pa.RecordBatch] = []  # Combined but unsorted.
         self._pending_bytes = 0
-        self._headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
         self._spills: list[_Spill] = []
         self._heavy_hitters = HeavyHitters()
 
@@ -264,13 +255,6 @@ class MapOutputWriter:
                 self._spill()
 
     def _add_pending(self, rows: pa.RecordBatch) -> None:
-        if self._has_headers:
-            is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
-            if is_header.true_count:
-                self._headers.append(rows.filter(is_header))
-                rows = rows.filter(pc.invert(is_header))
-            if not len(rows):
-                return
         size = rows_bytes(rows)
         if size > self._plan.record_bytes_max:
             self._check_row_sizes(rows)
@@ -307,7 +291,7 @@ class MapOutputWriter:
     @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
-        return not (self._pending or self._headers or self._spills)
+        return not (self._pending or self._spills)
 
     def _spill(self) -> None:
         """Spill the pending rows to the scratch directory, as one sorted run per reducer."""
@@ -425,7 +409,6 @@ class MapOutputWriter:
         if self._partitioner is not None:
             self._partitioner.close()
 
-        header_partitions = [self._headers] * self._header_partitions
         summary = write_partitions(
             self._path,
             self._final_partitions(partitioned),
@@ -434,18 +417,17 @@ class MapOutputWriter:
             token=self._token,
             input_digest=input_digest,
             tally=tally,
-            side_partitions=[*header_partitions, *side_partitions],
+            side_partitions=side_partitions,
             keys=self._heavy_hitters.heaviest(),
         )
 
         for spill in self._spills:
             spill.path.unlink(missing_ok=True)
-        rows = summary.rows - self._reducers * sum(map(len, self._headers))
-        return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
+        return msgspec.structs.replace(summary, spills=len(self._spills))
 
     def _final_partitions(self, pending: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
         """Yield the sorted batches of each reducer, or a PartitionSpan for several consecutive reducers."""
-        if not (self._spills or self._headers):
+        if not self._spills:
             yield pending.span(range(self._reducers), self._plan)
             return
         for reducers in self._merged_ranges(pending):
@@ -459,13 +441,10 @@ class MapOutputWriter:
             if self._spills:
                 runs = join_small_runs([spill.run(reducers) for spill in self._spills], self._plan)
                 batches = phased("merge", merge_all([*runs, newest], self._plan, self._scratch, self._combiner.reducer))
-            yield chain(self._headers, batches)
+            yield batches
 
     def _merged_ranges(self, pending: _PartitionedRows) -> Iterator[range]:
         """Divide the reducers into ranges of up to about one batch of rows. A larger reducer gets its own range."""
-        if self._headers:
-            yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
-            return
         row_bytes = rows_bytes(pending.rows) // max(len(pending.rows), 1)
         sizes = np.diff(pending.bounds) * row_bytes
         for spill in self._spills:

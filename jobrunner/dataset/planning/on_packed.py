@@ -1,0 +1,203 @@
+"""The stages of sort, distinct, join and windows for records, which the table operators carry as packed columns.
+
+See `records/transport.py`. The order of the results is the same as for rows with a schema.
+"""
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from jobrunner.dataset import nodes
+from jobrunner.dataset.expressions.tree import Column
+from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.operators import Operator
+from jobrunner.dataset.plan import HIDDEN_PREFIX, JoinSpec, Key, Node, edges_of, keeps_unmatched
+from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
+from jobrunner.dataset.planning.on_records import Branches, RecordPlanner, with_read_steps
+from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.joins import ProbeChunks, UnpackJoined, packed_join
+from jobrunner.dataset.records.transport import (
+    KEY,
+    ORDER,
+    RECORD,
+    RIGHT_RECORD,
+    MergeSummaries,
+    Pack,
+    PackedWindow,
+    Unpack,
+    UnpackWindow,
+    computes_with_values,
+)
+from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups
+from jobrunner.dataset.tables.columns import RowsWhere
+from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
+from jobrunner.dataset.tables.joins import ShuffleJoin
+from jobrunner.dataset.tables.keys import SortKey
+from jobrunner.dataset.tables.packing import PACKED_PREFIX
+from jobrunner.dataset.tables.sorting import Sort, TopRows
+
+_POSITION = f"{HIDDEN_PREFIX}position"
+_RIGHT_POSITION = f"{HIDDEN_PREFIX}right_position"
+_FIRST_OF_EACH_KEY = GroupingSpec((KEY,))
+
+StageNames = tuple[str, ...]
+
+
+class PackedPlanner:
+    def __init__(self, plan: ResolvedPlan, *, stages: Stages, records: RecordPlanner, tables: TablePlanner) -> None:
+        self._plan = plan
+        self._stages = stages
+        self._records = records
+        self._tables = tables
+
+    def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
+        """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
+        match node:
+            case nodes.SortNode():
+                return [self._sort(node, *inputs)]
+            case nodes.DistinctNode():
+                return [self._distinct(node, *inputs, is_ordered=is_ordered)]
+            case nodes.WindowNode():
+                return [self._window(node, *inputs, is_ordered=is_ordered)]
+
+        assert isinstance(node, nodes.JoinNode), node
+        spec = self._records.with_numbered_keys(node.spec, node)
+        if self._plan.shuffles(node):
+            return [self._shuffle_join(node, spec, *inputs, is_ordered=is_ordered)]
+        return self._broadcast_join(node, spec, *inputs)
+
+    def _packed(self, node: Node, branches: Branches, pack: Pack) -> StageNames:
+        """End the branches of an input with `pack`."""
+        if not pack.is_join_side:
+            pack = replace(
+                self._records.with_numbered_keys(pack, node), used_fields=self._records.used_fields(*node.inputs)
+            )
+
+        # A join must see all field names, which may clash.
+        used = None if pack.is_join_side else pack.used_fields
+        names = []
+        for position, branch in enumerate(self._stages.limit_fan_in(branches)):
+            branch = self._records.in_chunks(branch, used, keeps_positions=bool(node.expressions or node.functions))
+            branch = with_read_steps(branch, *filter(None, [pack.key, pack.order, pack.argument]))
+            then = tuple(operator.for_branch(position) for operator in pack.then)
+            names.append(self._stages.close(branch.then(replace(pack, then=then, steps=branch.steps), node.call)))
+        return tuple(names)
+
+    def _summary(self, node: Node, *inputs: StageNames, order: Key | None = None) -> str:
+        headers = Branch(parents=sum(inputs, ()), shuffle=ShuffleOptions(tasks=1, reads_headers=True))
+        merge = MergeSummaries(tuple(map(len, inputs)), order)
+        return self._stages.close(headers.then(merge, replace(node.call, step="fields")))
+
+    def _with_summary(self, node: Node, branch: Branch, summary: str, make: Callable[[int], Operator]) -> Branch:
+        """Append the operator that `make` returns for the broadcast edge from the stage `summary`."""
+        receiver, (edge,) = self._stages.with_broadcasts(branch, [summary])
+        return receiver.then(make(edge), node.call).with_step(FieldStep())
+
+    def _sorted(self, node: Node, branches: Branches, *keys: SortKey) -> Branch:
+        return self._tables.sorted_branch(TypedBranches(branches, {}).ordered_by(keys, node.call))
+
+    def _sort(self, node: nodes.SortNode, branches: Branches) -> Branch:
+        top = TopRows((SortKey(ORDER),), node.count)
+        then = (top, StoreBatches()) if node.count else (StoreBatches(),)
+        parents = self._packed(node, branches, Pack(then, order=node.key, descending=node.descending, count=node.count))
+        summary = self._summary(node, parents, order=node.key)
+
+        if node.count:
+            branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1)).then(LoadBatches()).then(top)
+        else:
+            stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
+            branch = self._sorted(node, stored, SortKey(ORDER))
+        return self._with_summary(node, branch, summary, Unpack)
+
+    def _distinct(self, node: nodes.DistinctNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        parents = self._packed(node, branches, Pack((FoldRows(_FIRST_OF_EACH_KEY), ByHash((KEY,))), key=node.key))
+        summary = self._summary(node, parents)
+
+        branch = Branch(parents=parents, shuffle=ShuffleOptions()).then(MergeGroups(_FIRST_OF_EACH_KEY), node.call)
+        if is_ordered:
+            branch = self._sorted(node, [branch], SortKey(KEY))
+        return self._with_summary(node, branch, summary, Unpack)
+
+    def _window(self, node: nodes.WindowNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        window = node.window
+        pack = Pack(
+            (AddPositions(_POSITION, branch=0), ByHash((KEY,)) if window.partition else StoreBatches()),
+            key=Key("window", window.partition, is_tuple=True) if window.partition else None,
+            order=Key("window", window.order, is_tuple=True) if window.order else None,
+            descending=tuple(window.descending),
+            argument=Key("window", window.arguments) if window.arguments else None,
+            needs_argument_type=computes_with_values(window),
+        )
+        parents = self._packed(node, branches, pack)
+        summary = self._summary(node, parents, order=pack.order)
+
+        branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=0 if pack.key else 1)).then(LoadBatches())
+        if keys := tuple(SortKey(name) for name, key in ((KEY, pack.key), (ORDER, pack.order)) if key):
+            branch = branch.then(Sort(keys))
+
+        column = f"{PACKED_PREFIX if window.name == 'shift' else HIDDEN_PREFIX}result"
+        branch = self._with_summary(node, branch, summary, lambda edge: PackedWindow(window, column, edge))
+        if is_ordered:
+            branch = self._sorted(node, [branch], SortKey(_POSITION))
+        return self._with_summary(node, branch, summary, lambda edge: UnpackWindow(edge, column, node.name))
+
+    # --- joins -------------------------------------------------------------------------------------------------------
+
+    def _joined_fields(self, node: nodes.JoinNode) -> tuple[str, ...] | None:
+        """Return the fields that later nodes use, also under the names that they have on the right side."""
+        used = self._records.used_fields(node)
+        return used and tuple(sorted(edges_of(node)[1].lineage.copied_from(set(used)).union(used)))
+
+    def _join_side(self, node: nodes.JoinNode, key: Key, *then: Operator, is_left: bool) -> Pack:
+        name: str | None = RECORD if is_left else RIGHT_RECORD
+        if node.spec.is_semi_or_anti and not is_left:
+            # One row for each key is enough, which also removes skew.
+            name = None
+            then = (FoldRows(_FIRST_OF_EACH_KEY), *then)
+        if not keeps_unmatched(node.spec.how, is_left=is_left):
+            then = (RowsWhere(Column(KEY).is_not_null()), *then)
+        return Pack(then, key=key, name=name, used_fields=self._joined_fields(node), is_join_side=True)
+
+    def _shuffle_join(
+        self, node: nodes.JoinNode, spec: JoinSpec, left: Branches, right: Branches, *, is_ordered: bool
+    ) -> Branch:
+        left_order = [_POSITION] if is_ordered else []
+        right_order = [_RIGHT_POSITION] if is_ordered and not spec.is_semi_or_anti else []
+
+        def close(branches: Branches, key: Key, order: list[str], *, is_left: bool) -> StageNames:
+            numbering = [AddPositions(name, branch=0) for name in order]
+            return self._packed(node, branches, self._join_side(node, key, *numbering, ByHash((KEY,)), is_left=is_left))
+
+        lefts = close(left, spec.left, left_order, is_left=True)
+        rights = close(right, spec.right, right_order, is_left=False)
+        summary = self._summary(node, lefts, rights)
+
+        parents = (*lefts, *rights)
+        sides = spec.divisible_sides(left=range(len(lefts)), right=range(len(lefts), len(parents)))
+        join = ShuffleJoin(packed_join(spec, left_numbers=left_order, right_numbers=right_order), len(lefts))
+        branch = Branch(parents=parents, shuffle=ShuffleOptions(sides=sides)).then(join, node.call)
+        if is_ordered:
+            branch = self._sorted(
+                node, [branch], SortKey(KEY, nulls_last=True), *map(SortKey, left_order + right_order)
+            )
+        return self._with_summary(
+            node, branch, summary, lambda edge: UnpackJoined(spec, self._joined_fields(node), edge)
+        )
+
+    def _broadcast_join(self, node: nodes.JoinNode, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
+        rights = self._packed(node, right, self._join_side(node, spec.right, StoreBatches(), is_left=False))
+        lefts: StageNames = ()
+        # A name clashes if any left row has it.
+        if spec.suffix and not spec.is_semi_or_anti:
+            left = self._stages.shared(left)
+            lefts = self._packed(node, left, Pack(name=None, is_join_side=True))
+        summary = self._summary(node, lefts, rights)
+
+        joined = []
+        for branch in left:
+            receiver, (summary_edge, *edges) = self._stages.with_broadcasts(branch, [summary, *rights])
+            receiver = with_read_steps(receiver, spec.left)
+            probe = ProbeChunks(spec, self._joined_fields(node), summary_edge, tuple(edges), step=len(receiver.steps))
+            joined.append(receiver.then(probe, node.call).with_step(FieldStep(join=spec.name)))
+        return joined
