@@ -112,7 +112,8 @@ class CopiedRecords:
         self._used = used
         self._as_dicts = as_dicts
         self._names: list[str] = []
-        self._offsets: list[int] = []  # Of the used values, from the end of a row.
+        self._used_names: list[str] = []
+        self._offsets: dict[str, int] = {}  # Of each value, from the end of its row.
         self._values: list[object] = []  # Those of the leading dicts, row by row.
         self._others: list[object] = []  # All records from the first one that differs.
 
@@ -126,9 +127,9 @@ class CopiedRecords:
                 self._others.append(copy_if_mutable(record))
             elif record and not self._others and ([*record] == self._names or self._takes_names(record)):
                 values += record.values()
-                for offset in self._offsets:
-                    if type(values[offset]) not in IMMUTABLE:
-                        values[offset] = copy_if_mutable(values[offset])
+                for name in self._used_names:
+                    if type(record[name]) not in IMMUTABLE:
+                        values[self._offsets[name]] = copy_if_mutable(record[name])
             else:
                 used = record if self._used is None else {name: record[name] for name in record if name in self._used}
                 self._others.append(record | copy_if_mutable(used))
@@ -137,7 +138,8 @@ class CopiedRecords:
         if self._names or not {str}.issuperset(map(type, row)):
             return False
         self._names = list(row)
-        self._offsets = [at for at, name in enumerate(row, -len(row)) if self._used is None or name in self._used]
+        self._offsets = {name: offset for offset, name in enumerate(row, -len(row))}
+        self._used_names = [name for name in row if self._used is None or name in self._used]
         return True
 
     def __len__(self) -> int:

@@ -78,6 +78,9 @@ if TYPE_CHECKING:
 # The number of fields in a struct is limited, because the masters store the schema.
 FIELDS_MAX = 4_000
 
+# Up to this many fields, one pass for each is the fastest way to transpose rows.
+_FEW_FIELDS = 3
+
 _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
 _NARROW_TYPE_NAMES = {pa.type_for_alias(name): name for name in _NARROW_TYPES}
@@ -509,11 +512,17 @@ def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int 
 
 def shared_fields(rows: Sequence[dict[Any, Any]]) -> dict[str, list[Any]] | None:
     """Return each field's values if all dicts have the same strings as names, in the same order, or else None."""
+    if not any(rows):
+        return {}
+
     names = list(rows[0])
     if not {str}.issuperset(map(type, names)) or list(chain.from_iterable(rows)) != names * len(rows):
         return None
 
-    values = list(chain.from_iterable(map(dict.values, rows)))  # Faster than one pass for each field.
+    if len(names) <= _FEW_FIELDS:
+        return {name: list(map(itemgetter(name), rows)) for name in names}
+
+    values = list(chain.from_iterable(map(dict.values, rows)))
     return {name: values[number :: len(names)] for number, name in enumerate(names)}
 
 

@@ -161,7 +161,7 @@ class _Merger:
         columns = fields_of_packed(right)
         all_names = [name for name in self._right.fields if self._used_fields is None or name in self._used_fields]
         lacks_nulls = right.null_count and list(columns) != all_names
-        if lacks_nulls or not self.added_names.isdisjoint(chain(left.computed, *left.records)):
+        if lacks_nulls or not self.added_names.isdisjoint(chain(left.computed, *filter(None, left.records))):
             return None
 
         added = cast(dict[str, MixedColumn], self.added_fields(cast(Fields, columns)))

@@ -82,7 +82,7 @@ class Summary(msgspec.Struct):
     def add_chunk(self, chunk: Chunk) -> None:
         rows = chunk.records if chunk.are_dicts else [row for row in map(as_row, chunk.records) if row is not None]
         self.has_non_rows |= len(rows) < len(chunk)
-        self.add_fields(chain(*rows[:1], chunk.computed, *rows))
+        self.add_fields(chain(*rows[:1], chunk.computed, *filter(None, rows)))
 
     def add_fields(self, names: Iterable[object]) -> None:
         self.fields.update(dict.fromkeys(names))
