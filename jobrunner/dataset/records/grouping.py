@@ -262,17 +262,17 @@ class Aggregation(msgspec.Struct, frozen=True):
     def may_add_arrays(self) -> bool:
         """Whether a reducer adds values, and no partial result grows with their number."""
         kinds = {result.kind for result in self.results}
-        return not kinds.isdisjoint({"Sum", "Mean"}) and kinds.isdisjoint({"Collect", "Distinct", "Quantile"})
+        return not kinds.isdisjoint({"Sum", "Mean"}) and kinds.isdisjoint({"Collect", "Distinct", "Quantile", "TopK"})
 
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[operators.Pair]:
         rest = iter(values)
         first_values = list(islice(rest, ROWS_PER_GROUP_MIN))
         is_small = len(first_values) < ROWS_PER_GROUP_MIN
-        return zip(repeat(key), first_values if is_small else self.as_partials(key, chain(first_values, rest)))
+        return zip(repeat(key), first_values if is_small else self._as_partials(key, chain(first_values, rest)))
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
-        all_partials = self.as_partials(key, iter(values))
+        all_partials = self._as_partials(key, iter(values))
         total = next(all_partials, None) or Partials([()] * len(self.results))
         for partials in all_partials:
             self.merge(key, total, partials)
@@ -284,7 +284,7 @@ class Aggregation(msgspec.Struct, frozen=True):
                 final_values.append(empty_result(result.fold))
         return final_values
 
-    def as_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
+    def _as_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
         for are_combined, run in groupby(values, Partials.__instancecheck__):
             if are_combined:
                 yield from run
@@ -293,9 +293,9 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     def _gather_in_chunks(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
         while chunk := list(islice(values, _CHUNK_VALUES)):
-            yield self._gather(key, chunk)
+            yield self.gather(key, chunk)
 
-    def _gather(self, key: object, values: list[Any]) -> Partials:
+    def gather(self, key: object, values: list[Any]) -> Partials:
         """Return the partial results for values from `Project`. Raises Fatal."""
         partials = Partials()
         for result in self.results:
@@ -354,15 +354,20 @@ class AddArrays(operators.Operator, frozen=True):
         from jobrunner.engine.functions.keys import encode_key
 
         groups: dict[bytes, tuple[object, Partials]] = {}
+        only_adds = all(result.kind in ("Sum", "Mean", "Count") for result in self.aggregation.results)
         size = 0
         for key, value in pairs:
-            (partials,) = self.aggregation.as_partials(key, iter([object_reuse.copy_if_mutable(value)]))
+            # A sum of arrays starts with a copy anyway.
+            if not (only_adds and type(value) is np.ndarray):
+                value = object_reuse.copy_if_mutable(value)
+            partials = value if isinstance(value, Partials) else self.aggregation.gather(key, [value])
             _, total = groups.setdefault(encode_key(key), (key, partials))
+            # Once a group has all its partial results, their size stays the same.
+            if total is partials or not all(total):
+                size += _partial_bytes(partials)
             if total is not partials:
-                size -= _partial_bytes(total)
                 self.aggregation.merge(key, total, partials)
 
-            size += _partial_bytes(total)
             if size > task().buffer_bytes // 4:
                 yield from groups.values()
                 groups = {}

@@ -199,9 +199,11 @@ def _as_addend(value: Any) -> Any:
             return value
         # pandas would divide in a coarser unit.
         return timedelta(value.days, value.seconds, value.microseconds)
-    if not _numpy_kind(value) and is_missing(value):
+
+    kind = _numpy_kind(value)
+    if not kind and is_missing(value):
         raise TypeError("it is a missing value, like None")
-    if _numpy_kind(value) == "m":
+    if kind == "m":
         # NumPy deprecates adding a duration to a number without a unit.
         return value.copy()
 
@@ -299,6 +301,9 @@ def _add(left: Any, right: Any) -> Any:
 
 def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
     """Return whether a sum of int64 arrays has overflowed, in which case its sign differs from both operands'."""
+    # For counts, this needs no temporary arrays.
+    if type(right) is type(total) and total.size and right.min() >= 0 and total.min() >= 0:
+        return False
     return bool((((left ^ total) & (right ^ total)) < 0).any())
 
 

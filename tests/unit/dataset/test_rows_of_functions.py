@@ -86,6 +86,7 @@ def test_sum_of_reused_arrays_is_exact():
     groups = jr.from_items([10]).flat_map(histograms).groupby("k")
     _, odd = groups.aggregate(sum=jr.Sum("counts"), first=jr.First("counts"), n=jr.Count()).collect(inline=True)
     assert (list(odd["sum"]), odd["first"][0], odd["n"]) == ([25, 5 * 2**62], 1, 5)
+    assert groups.aggregate(sum=jr.Sum("counts")).collect(inline=True)[1]["sum"][0] == 25
 
 
 @pytest.mark.filterwarnings("error")
