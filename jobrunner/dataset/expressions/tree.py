@@ -397,6 +397,9 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     def __abs__(self) -> Expression:
         return self.abs()
 
+    def __round__(self, decimals: int = 0) -> Expression:
+        return self.round(decimals)
+
     __array_ufunc__ = None  # Makes a numpy number on the left defer to the operators above.
 
     def __hash__(self) -> int:

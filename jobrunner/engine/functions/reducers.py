@@ -126,6 +126,16 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
             fix = "use groupby(key).aggregate(), and join() its result"
             raise AttributeError(f"only Sum, Count, Mean, Min and Max have over(); for {type(self).__name__}, {fix}")
 
+        def _refuse_as_expression(self, *operands):
+            name = type(self).__name__
+            raise TypeError(
+                f"{name}() is a reducer, not an expression; name its result as in aggregate(x={name}(...)), and "
+                "compute with that column in with_columns()"
+            )
+
+        __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _refuse_as_expression
+        __truediv__ = __rtruediv__ = _refuse_as_expression
+
 
 class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
     """A reducer that, in `Dataset` aggregations, can read a `field` of each row, which is a name or an expression.

@@ -105,6 +105,7 @@ def test_missing_method_names_fix() -> None:
         ("jr.sum_horizontal(A)", "if Polars has sum_horizontal"),
         ("A.n_unique()", "jr.Distinct"),
         ("jr.First('a').over('b')", "join"),
+        ("jr.Sum('a') / jr.Count()", "with_columns"),
         ("jr.read_cvs", "the readers are .*read_csv"),
         ("jr.from_item", "did you mean from_items"),
         ("jr.len()", "jr.Count"),
