@@ -8,7 +8,7 @@ import os
 import sys
 from abc import abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from enum import Enum, auto
 from functools import cached_property
 from operator import attrgetter
@@ -572,9 +572,9 @@ def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] | None =
     return list(order)
 
 
-def use_counts(root: Node) -> Counter[Node]:
-    """Return how often each node of a plan is the input of another."""
-    return Counter(source for node in topological(root) for source in node.inputs)
+def use_counts(nodes: Iterable[Node]) -> Counter[Node]:
+    """Return how often each node is the input of one of these."""
+    return Counter(source for node in nodes for source in node.inputs)
 
 
 def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> Node:

@@ -84,7 +84,7 @@ def source_hints(
     if not has_filters(root):
         return {node: [] for node in reads_of(root)}
 
-    uses = use_counts(root)
+    uses = use_counts(topological(root))
 
     def translate(edge: PlanEdge, condition: Expression) -> Expression:
         if edge.node.functions or uses[edge.source] > 1:

@@ -69,7 +69,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
 
 def merge_unions(plan: ResolvedPlan) -> ResolvedPlan:
     """Turn nested unions into one, so that the rows of each input are converted only once."""
-    uses = use_counts(plan.root)
+    uses = use_counts(topological(plan.root))
     unions = {node for node in topological(plan.root) if isinstance(node, nodes.UnionNode)}
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
@@ -84,7 +84,7 @@ def merge_unions(plan: ResolvedPlan) -> ResolvedPlan:
 
 def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
     """Turn a sort that is followed by a limit into a top-N, unless that would call its key function again."""
-    uses = use_counts(plan.root)
+    uses = use_counts(topological(plan.root))
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.LimitNode) and isinstance(inputs[0], nodes.SortNode):

@@ -35,7 +35,7 @@ class _Condition(msgspec.Struct, frozen=True, eq=False):
 def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Filter rows as early as possible, and give the sources their `hints`."""
     all_nodes = topological(plan.root)
-    uses = use_counts(plan.root)
+    uses = use_counts(all_nodes)
     incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
     # The conditions that cannot move to each node's inputs.
     remaining: dict[Node, list[_Condition]] = {}

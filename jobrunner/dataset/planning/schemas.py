@@ -193,7 +193,7 @@ def _is_null_or_struct(data_type: pa.DataType) -> bool:
 
 def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, set[str]]:
     """Return the columns of each node that later nodes use. A node with several consumers gets EVERY_COLUMN."""
-    uses = use_counts(root)
+    uses = use_counts(topological(root))
 
     def step(edge: PlanEdge, names: Set[str]) -> Set[str]:
         # Renaming with a suffix depends on all columns of both sides.
