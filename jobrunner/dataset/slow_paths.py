@@ -2,6 +2,9 @@
 
 from collections.abc import Iterator
 
+from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
+from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.plan import Node, edges_of, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan
 from jobrunner.protocol.status import JobStatus
@@ -37,4 +40,6 @@ def schema_advice(compiled: CompiledPlan, status: JobStatus) -> Iterator[str]:
 
 def _takes_schema(node: Node) -> bool:
     """Return whether a node makes its own records, and its call can declare their schema."""
-    return node.call.method == "read_json" or any(edge.lineage.is_opaque for edge in edges_of(node))
+    if isinstance(node, ReadNode):
+        return isinstance(input_format(node.source.format).open_source(), BuiltInJsonSource)
+    return any(edge.lineage.is_opaque for edge in edges_of(node))
