@@ -20,7 +20,7 @@ from pyiceberg.table.update.snapshot import _FastAppendFiles
 
 import jobrunner as jr
 from jobrunner.commit.lakehouse import loaded_files
-from jobrunner.data.formats.lakehouse import parquet_tables
+from jobrunner.data.formats.lakehouse import parquet_source
 from tests.contract.connectors.test_table_evolution import add_column
 from tests.contract.connectors.test_table_reading import add_deletes, append
 from tests.support.formats.tables import KINDS, Lake, Row, before_next_commit, in_order
@@ -124,7 +124,7 @@ def test_table_that_changes_between_two_scans_of_a_job(iceberg: Lake, monkeypatc
     # Scans with equal addresses would share one snapshot.
     alias = iceberg.catalog | {"echo": "false"}
     both = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog).union(jr.read_iceberg(iceberg.name, catalog=alias))
-    load_snapshot = parquet_tables.load_snapshot
+    load_snapshot = parquet_source.load_snapshot
 
     def load_and_append(*arguments: Any) -> object:
         monkeypatch.undo()
@@ -132,7 +132,7 @@ def test_table_that_changes_between_two_scans_of_a_job(iceberg: Lake, monkeypatc
         append(iceberg, pa.Table.from_pylist(NEW))
         return snapshot
 
-    monkeypatch.setattr(parquet_tables, "load_snapshot", load_and_append)
+    monkeypatch.setattr(parquet_source, "load_snapshot", load_and_append)
     with pytest.raises(jr.SpecError, match="changed while the job was planned: run the job again"):
         load(iceberg, both, "overwrite")
     load(iceberg, both, "overwrite")

@@ -17,7 +17,7 @@ import jobrunner as jr
 from jobrunner.cli.commands import outputs
 from jobrunner.commit.lakehouse import compaction
 from jobrunner.commit.lakehouse.loaded_files import read_loaded_files
-from jobrunner.data.formats.lakehouse import parquet_tables
+from jobrunner.data.formats.lakehouse import parquet_source
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange, TableSnapshot
 from jobrunner.support.errors import CorruptData
@@ -86,7 +86,7 @@ def test_compaction_changes_no_row(lake: Lake) -> None:
 def test_read_suggests_a_compaction_only_if_it_helps(
     lake: Lake, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(parquet_tables, "_EXCESS_FILES_MAX", 1)
+    monkeypatch.setattr(parquet_source, "_EXCESS_FILES_MAX", 1)
     fill(lake)
     for _ in range(2):
         assert len(jr.read(lake.name, lake.format()).filter(jr.col("n") >= 0).collect(inline=True)) == 4

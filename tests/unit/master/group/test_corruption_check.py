@@ -89,7 +89,7 @@ def test_change_in_the_retry_state_of_a_task_is_detected(field: str) -> None:
 def test_change_outside_the_jobs_is_detected(table: str, field: str) -> None:
     state = state_with_tasks(3)
     before = walk(state, 64)
-    setattr(attrgetter(table)(state), field, {"corrupt": 1})
+    setattr(attrgetter(table)(state), field, {"corrupt": {"key": None}})
     assert walk(state, 64) != before
 
 
