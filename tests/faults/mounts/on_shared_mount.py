@@ -73,6 +73,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("input", ["in/a.csv", "in", "*/*.csv"])
+@pytest.mark.ci_cases("in-*")
 def test_job_reads_what_another_host_has_just_written(change: str, input: str, directory: Path) -> None:
     theirs = on_client(1, directory / "in/a.csv")
     for id in (1, 22):
@@ -165,6 +166,7 @@ def test_workers_have_their_own_clients(testbed: Testbed) -> None:
     assert len({os.stat(f"/proc/{pid}/root{SHARED}").st_dev for pid in pids}) == 3
 
 
+@pytest.mark.extended
 def test_program_reads_its_own_writes(testbed: Testbed, directory: Path) -> None:
     client = testbed.cluster.client
     for night in range(3):
@@ -175,6 +177,7 @@ def test_program_reads_its_own_writes(testbed: Testbed, directory: Path) -> None
         assert [row["id"] for row in jr.open_output(directory / "next")] == [night]
 
 
+@pytest.mark.extended
 def test_load_adds_each_file_once_despite_kills(testbed: Testbed, directory: Path) -> None:
     for night, point in enumerate(["table.publish.before", "table.publish.after", "table.attempt.written"]):
         deliver(on_client(3, directory / f"landing/{night}.csv"), night)
@@ -186,6 +189,7 @@ def test_load_adds_each_file_once_despite_kills(testbed: Testbed, directory: Pat
         assert read_ids("delta", directory) == list(range(night + 1))
 
 
+@pytest.mark.extended
 def test_resume_reuses_tasks_that_have_read_the_mount(testbed: Testbed, directory: Path, tmp_path: Path) -> None:
     """The directories that a task opens or lists to refresh them are not among its inputs."""
     deliver(directory / "in/a.csv", 1)

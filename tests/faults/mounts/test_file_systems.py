@@ -54,4 +54,4 @@ def test_nfs(version: str, tmp_path: Path) -> None:
     require_root("rpc.nfsd", "mount.nfs", "ip", "mkfs.ext4", "busybox", "depmod", "apt-get")
     kernel = built("user-mode-linux", {}, ["sh", "-ec", UNPACK_KERNEL])
     guest = [*ISOLATED, HERE / "guest.sh", kernel, tmp_path]
-    run(*guest, *SERVE, version, "/var/tmp", *WITH_CLIENTS, "--timeout=900")
+    run(*guest, *SERVE, version, "/var/tmp", *WITH_CLIENTS, "-m", "extended or not extended", "--timeout=900")

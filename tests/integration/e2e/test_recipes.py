@@ -81,6 +81,7 @@ def test_failed_task_is_replayed_in_the_debugger(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+@pytest.mark.extended
 def test_late_sale_is_added_to_its_day(tmp_path: Path) -> None:
     read(RECIPES / "daily-totals.md", tmp_path)
     assert delta_rows(tmp_path / "lake/daily_totals", "cents") == [(70,), (1245,)]
@@ -388,6 +389,7 @@ class LabelHandler(BaseHTTPRequestHandler):
         pass
 
 
+@pytest.mark.extended
 def test_few_labels_are_paid_for_twice(tmp_path: Path) -> None:
     def add_texts(ids: range) -> None:
         lines = [json.dumps({"id": id, "text": f"the review with the number {id}"}) + "\n" for id in ids]
