@@ -8,6 +8,7 @@ MODULES = {
     "wordcount": "benchmarks.jobs.wordcount",
     "sort": "benchmarks.jobs.sort",
     "everyday": "benchmarks.jobs.everyday",
+    "parsed": "benchmarks.jobs.parsed",
     "extraction": "benchmarks.jobs.extraction",
     "streaming": "benchmarks.jobs.streaming",
     "mrjob": "benchmarks.jobs.mrjob_script",
