@@ -40,6 +40,10 @@ MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not bo
 _CONTAINERS = frozenset({list, dict, np.ndarray})
 _LARGE_BYTES = 65_536
 _SHORT_CONTAINER_ITEMS_MAX = 64
+_TREE_DEPTH_MAX = 12
+
+# Their instances are not copied, which would call a subclass's constructor again.
+_SCALAR_BASES = (str, bytes, Enum, UUID, Number)
 
 
 class RefilledList(TaskError):
@@ -96,9 +100,9 @@ def copy_container(value: Any) -> Any:
 def copy_if_mutable(value: Any) -> Any:
     """Return a deep copy of a mutable value, or the value itself if it is immutable or cannot be copied."""
     try:
-        return value if type(value) in IMMUTABLE else _copied_tree(value)
+        return value if type(value) in IMMUTABLE else _copied_tree(value, 0)
     except RecursionError:
-        # The value contains itself.
+        # The value may contain itself, or reach the same part by many paths.
         return _copied_object(value)
 
 
@@ -160,20 +164,26 @@ class CopiedRecords:
         return [*map(dict, map(zip, repeat(self._names), rows)), *self._others]
 
 
-def _copied_tree(value: Any) -> Any:
-    """Copy the usual containers directly, which is many times faster than pickling them."""
+def _copied_tree(value: Any, depth: int) -> Any:
+    """Copy the usual containers directly, which is many times faster than pickling them. Raises RecursionError."""
+    if depth > _TREE_DEPTH_MAX:
+        raise RecursionError
+
     kind: Any = type(value)
     if kind is dict:
         fields = value.copy()
         for name, item in value.items():
             if type(item) not in IMMUTABLE:
-                fields[name] = _copied_tree(item)
+                fields[name] = _copied_tree(item, depth + 1)
         return fields
 
     if kind is list or kind is tuple or kind is set:
         for item in value:
             if type(item) not in IMMUTABLE:
-                return kind([item if type(item) in IMMUTABLE else _copied_tree(item) for item in value])
+                # Objects may refer to one another, so that a separate pickle of each would hold them all.
+                if kind is list and _needs_pickle(item.__class__):
+                    return kind(_copied_object(value))
+                return kind([item if type(item) in IMMUTABLE else _copied_tree(item, depth + 1) for item in value])
         return kind(value)
 
     if kind is np.ndarray and not value.dtype.hasobject:
@@ -183,8 +193,13 @@ def _copied_tree(value: Any) -> Any:
 
     model: Any = object.__new__(kind)
     restore = getattr(model, "__setstate__", None) or model.__dict__.update
-    restore(_copied_tree(value.__getstate__() or {}))
+    restore(_copied_tree(value.__getstate__() or {}, depth + 1))
     return model
+
+
+@lru_cache(maxsize=256)
+def _needs_pickle(kind: Any) -> bool:
+    return not (kind in (*_CONTAINERS, tuple, set) or issubclass(kind, _SCALAR_BASES) or _is_plain_model(kind))
 
 
 @lru_cache(maxsize=256)
@@ -200,9 +215,8 @@ def _is_plain_model(kind: Any) -> bool:
     )
 
 
-def _copied_object(value: object) -> object:
-    # Copying would call a subclass's constructor again.
-    if isinstance(value, (str, bytes, Enum, UUID, Number)):
+def _copied_object(value: object) -> Any:
+    if isinstance(value, _SCALAR_BASES):
         return value
     with suppress(Exception):
         return pickle.loads(_pickled(value))  # Several times faster than deepcopy.

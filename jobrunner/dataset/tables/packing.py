@@ -1,7 +1,7 @@
 """Packed columns, in which any Python values pass through the table operators, and come back unchanged.
 
 Values get an ordinary Arrow type only if it returns each of them exactly. Lists, and dicts with the same names, are
-packed item by item and field by field. Everything else is pickled.
+packed item by item and field by field. Everything else is pickled, a mutable part together with its containers.
 
 The type is chosen for each batch, and the plan does not know it. Where batches meet, the parts on which they disagree
 are pickled too. That loses nothing, so no value depends on its neighbours.
@@ -53,6 +53,10 @@ _DEPTH_MAX = 8
 _FIELDS_MAX = 500
 
 
+class _MayBeLinked(Exception):
+    """The parts of a value may refer to one another, so that a separate pickle of each would hold them all."""
+
+
 def packed(values: Sequence[Any], parents: Sequence[Set[int]] = ()) -> pa.Array:
     """Return a packed column, in which None is null. `parents` has the ids of the containers at each outer level."""
     classes = set(map(type, values))
@@ -65,13 +69,26 @@ def packed(values: Sequence[Any], parents: Sequence[Set[int]] = ()) -> pa.Array:
 
     if (array := plain_array(values, classes)) is not None:
         return array
-    if classes not in ({list}, {dict}) or len(parents) == _DEPTH_MAX:
+    if classes <= IMMUTABLE:
         return pickled(values)
+
+    try:
+        return _packed_containers(values, classes, parents)
+    except _MayBeLinked:
+        if parents:
+            raise
+        return pickled(values)
+
+
+def _packed_containers(values: Sequence[Any], classes: Set[type], parents: Sequence[Set[int]]) -> pa.Array:
+    """Pack lists item by item, or dicts field by field. Raises _MayBeLinked for all other values."""
+    if classes not in ({list}, {dict}) or len(parents) == _DEPTH_MAX:
+        raise _MayBeLinked
 
     # Only a pickle can hold a container that contains itself.
     ids = set(map(id, values))
     if not all(map(ids.isdisjoint, parents)):
-        return pickled(values)
+        raise _MayBeLinked
 
     if classes == {list}:
         offsets = offsets_of(np.fromiter(map(len, values), np.int64, len(values)))
@@ -80,7 +97,7 @@ def packed(values: Sequence[Any], parents: Sequence[Set[int]] = ()) -> pa.Array:
 
     fields = shared_fields(values)
     if fields is None or not are_field_names(list(fields)):
-        return pickled(values)
+        raise _MayBeLinked
     return struct_of({name: packed(column, [*parents, ids]) for name, column in fields.items()}, len(values))
 
 

@@ -133,11 +133,26 @@ def test_records_keep_their_fields():
         assert repr(jr.from_items(records).sort(lambda _: 0).collect(inline=True, mappers=mappers)) == repr(records)
 
 
-def test_tree_with_links_to_its_root_is_carried():
-    root = {}
-    root["children"] = [{"parent": root} for _ in range(50)]
-    (row,) = jr.from_items([{"k": 0, "v": root}]).sort("k").collect(inline=True)
-    assert len(row["v"]["children"][0]["parent"]["children"]) == 50
+@pytest.mark.parametrize("node", [dict, OrderedDict])
+def test_nodes_that_refer_to_one_another_stay_linked(node):
+    def parse(key):
+        nodes = []
+        nodes += [node(siblings=nodes) for _ in range(50)]
+        return {"k": key, "nodes": nodes}
+
+    (row,) = jr.from_items([0]).map(parse).sort("k").collect(inline=True)
+    assert row["nodes"][0]["siblings"][49] is row["nodes"][49]
+
+
+def test_shared_parts_of_a_deep_value_are_not_multiplied():
+    def parse(key):
+        value = []
+        for _ in range(16):
+            value = [value, value]
+        return {"k": key, "v": value}
+
+    rows = jr.from_items([0]).map(parse).sort("k")
+    assert rows.map(lambda row: row["v"][0] is row["v"][1]).collect(inline=True) == [True]
 
 
 def test_repeated_rows_are_packed_in_pieces(monkeypatch):
