@@ -53,7 +53,9 @@ def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[s
     return batch_of(columns, len(batch), schema)
 
 
-def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored: bool = False) -> pa.Array:
+def conform(
+    column: pa.Array, target: pa.DataType, path: str = "", *, is_stored: bool = False, prunes: bool = False
+) -> pa.Array:
     """Convert an array to an Arrow type. Missing fields become null. Raises ColumnTypeError.
 
     The types must both be numbers, or differ only in size, unit or encoding, so text is not parsed and numbers are not
@@ -61,19 +63,20 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
 
     is_stored: The column was read from a file, and `target` is its type in the table. Fields that `target` lacks are
                then dropped, nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
+    prunes:    The values of fields that have the null type in `target` are dropped, instead of being an error.
     """
     data_type = column.type
     if data_type == target and (is_stored or _allows_nulls(target)):
         return column
     try:
-        if pa.types.is_null(data_type) or (is_stored and pa.types.is_null(target)):
+        if pa.types.is_null(data_type) or (prunes and pa.types.is_null(target)):
             return pa.nulls(len(column), target)
         if isinstance(data_type, _ENCODINGS) or isinstance(target, _ENCODINGS):
             return _conform_encoded(column, target, path, is_stored=is_stored)
         if pa.types.is_union(target) and not pa.types.is_union(data_type):
             return _as_union(column, target, path)
         if is_nested(data_type) and is_nested(target) and family(data_type) is family(target):
-            return _conform_nested(column, target, path, is_stored=is_stored)
+            return _conform_nested(column, target, path, is_stored=is_stored, prunes=prunes)
         return _conform_scalars(column, target, path, is_stored=is_stored)
     except pa.ArrowException as error:
         raise field_error(path, f"a value does not fit the type {target}: {error}") from error
@@ -172,26 +175,31 @@ def _allows_nulls(data_type: pa.DataType) -> bool:
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 
-def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
+def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool, prunes: bool) -> pa.Array:
     if pa.types.is_struct(target):
-        return with_child_arrays(column, target, _conform_fields(column, target, path, is_stored=is_stored))
+        return with_child_arrays(
+            column, target, _conform_fields(column, target, path, is_stored=is_stored, prunes=prunes)
+        )
     converted = []
     for child, field in zip(child_arrays(column), children(target), strict=True):
-        converted.append(conform(child, field.type, path, is_stored=is_stored))
+        converted.append(conform(child, field.type, path, is_stored=is_stored, prunes=prunes))
         if child.null_count and not (field.nullable or is_stored):
             subject = "an item" if is_list(target) else "a value of the map"
             raise field_error(path, f"{subject} is None, but the schema does not allow nulls")
     return with_child_arrays(column, target, converted)
 
 
-def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *, is_stored: bool) -> list[pa.Array]:
+def _conform_fields(
+    column: pa.StructArray, target: pa.StructType, path: str, *, is_stored: bool, prunes: bool
+) -> list[pa.Array]:
     # `flatten` hides the values of null structs.
     arrays = child_arrays(column) if is_stored else column.flatten()
     unmatched = {field.name: child for field, child in zip(column.type, arrays, strict=True)}
     columns = []
     for field in target:
         name = child_path_of(path, field.name)
-        columns.append(conform(unmatched.pop(field.name, pa.nulls(len(column))), field.type, name, is_stored=is_stored))
+        child = unmatched.pop(field.name, pa.nulls(len(column)))
+        columns.append(conform(child, field.type, name, is_stored=is_stored, prunes=prunes))
         if not (field.nullable or is_stored) and columns[-1].null_count > column.null_count:
             raise field_error(name, "it is missing or None, but the schema does not allow nulls")
     if unmatched and not is_stored:

@@ -272,7 +272,9 @@ class ParquetReader(ColumnarReader):
                     column = self._convert_column(name, batch.column(index), value_texts.named_type(types[name]))
                     retyped = retyped.set_column(index, name, column)
                 elif name in self._pruned_types:
-                    column = conversion.conform(batch.column(index), self._pruned_types[name], name, is_stored=True)
+                    column = conversion.conform(
+                        batch.column(index), self._pruned_types[name], name, is_stored=True, prunes=True
+                    )
                     retyped = retyped.set_column(index, name, column)
             yield retyped
 

@@ -5,6 +5,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.data.columns.conversion import conform_batch
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.planning import optimizer
 from jobrunner.dataset.planning.struct_fields import prune_struct_fields
 
@@ -49,3 +51,9 @@ def test_unused_field_is_not_read(tmp_path):
     assert items.select("a", "x").collect(inline=True) == [{"a": 1, "x": 2}]
     with pytest.raises(jr.JobrunnerError, match="checksum"):
         items.select("y").collect(inline=True)
+
+
+@pytest.mark.parametrize(("sample", "value"), [(None, 5), ([], [5]), ({"a": None}, {"a": 5})])
+def test_null_type_of_another_source_drops_no_value(sample, value):
+    with pytest.raises(ColumnTypeError, match="null"):
+        conform_batch(pa.record_batch({"v": [value]}), pa.table({"v": [sample]}).schema)
