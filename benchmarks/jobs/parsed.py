@@ -134,7 +134,7 @@ BENCHMARK = Benchmark(
         Side("Script", with_script, peers.DUCKDB),
     ],
     unit="lines",
-    size=1_000_000,
+    size=4_000_000,
     tiny_size=4_000,
     generate=generate,
     answer=answer,
