@@ -423,6 +423,7 @@ class WindowNode(Node, frozen=True, eq=False):
 
     name: str
     window: WindowCall
+    is_for_filter: bool = False  # The rows must come back unchanged, although the column makes them dicts.
 
     row_count = SAME_ROWS
 

@@ -53,8 +53,7 @@ class WindowColumns:
         for window in innermost:
             name = f"{window.name}.over() #{len(self._names) + 1}"
             self._names.append(name)
-            self.node = WindowNode(
-                replace(self._call, method="window", arguments=str(window)), (self.node,), name, window
-            )
+            call = replace(self._call, method="window", arguments=str(window))
+            self.node = WindowNode(call, (self.node,), name, window, is_for_filter=self._call.method == "filter")
             columns[id(window)] = Column(name)
         return with_replaced_nodes(tree, columns)

@@ -128,6 +128,7 @@ class PackedPlanner:
             descending=tuple(window.descending),
             argument=Key("window", window.arguments) if window.arguments else None,
             needs_argument_type=computes_with_values(window),
+            needs_dicts=node.is_for_filter,
         )
         parents = self._packed(node, branches, pack)
         summary = self._summary(node, parents, order=pack.order)

@@ -128,6 +128,7 @@ class Pack(Operator, frozen=True):
     count: int = 0  # If nonzero, only the first `count` records in that order are needed.
     argument: Key | None = None  # For the column ARGUMENT.
     needs_argument_type: bool = False
+    needs_dicts: bool = False  # See `WindowNode.is_for_filter`.
     name: str | None = RECORD  # The column for the records, if they are needed.
     used_fields: tuple[str, ...] | None = None  # The fields that later operators use, or None if unknown.
     is_join_side: bool = False
@@ -153,6 +154,12 @@ class Pack(Operator, frozen=True):
         unseen = set(() if self.is_join_side else self.used_fields or ())
 
         for chunk in chain.from_iterable(map(Chunk.pieces, items)):
+            if self.needs_dicts and not chunk.are_dicts:
+                raise Fatal(
+                    "filter: a window would turn these records into dicts; if that is fine, add it as a column with "
+                    "with_columns(), and filter on that"
+                )
+
             # An unsupported key must not be blamed on the chunk's first record.
             for keys in yield_buffered({name: reader.read(chunk) for name, reader in readers.items()}):
                 columns = {name: self._encoded(name, keys[name], summary) for name in keys}

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Callable
+from dataclasses import make_dataclass
 from decimal import Decimal
 from itertools import accumulate
 from pathlib import Path
@@ -161,3 +162,13 @@ def test_values_without_a_schema_are_summed_in_the_common_type_of_all_tasks() ->
         window(jr.Sum("v"), "x")
     with pytest.raises(jr.TaskError, match="no record has the field 'w'"):
         window(jr.Sum("w"), 1)
+
+
+def test_window_in_a_filter_does_not_change_the_class_of_records() -> None:
+    row = make_dataclass("Row", ["k"])(1)
+    is_first = jr.row_number().over("k") == 1
+    with pytest.raises(jr.TaskError, match="into dicts"):
+        jr.from_items([row]).filter(is_first).collect(inline=True)
+
+    rows = jr.from_items([row] * 2).with_columns(n=0).filter(is_first)
+    assert rows.collect(inline=True) == [{"k": 1, "n": 0}]
