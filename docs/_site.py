@@ -37,7 +37,7 @@ class FormatFields(griffe.Extension):
     """Shows the arguments of formats as attributes, because Griffe does not know the constructors of msgspec."""
 
     def on_class_instance(self, *, cls: griffe.Class, **kwargs: Any) -> None:
-        if cls.docstring and cls.path.startswith("jobrunner.data.formats."):
+        if cls.docstring and cls.path.startswith(("jobrunner.connectors.", "jobrunner.data.formats.")):
             cls.docstring.value = cls.docstring.value.replace("\nArgs:", "\nAttributes:")
 
 
