@@ -958,7 +958,9 @@ def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project, key:
     project.write("flow.py", "import pickle" + DATASET.replace('key, "number"', f'{key}, "number"'))
     assert isinstance(project.run().error, NameError)
     project.edit("mx(", "max(")
-    assert kept(project.resume())[:4] == [True, True, True, False]
+    resumed = project.resume()
+    first_repeated = resumed.plan.stages[kept(resumed).index(False)]
+    assert first_repeated.name.endswith("describe-join")
     assert all(kept(project.resume()))
     project.edit("int(number)", "-int(number)")
     assert not any(project.resume().reused.values())
