@@ -17,6 +17,9 @@ from jobrunner.dataset.plan import Node, only_filters_or_projects
 from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
+# The nodes of the windows that some rows have passed: with the window if it has sorted them, and otherwise with None.
+EarlierWindows = Mapping[Node, WindowCall | None]
+
 
 class Arrangement(Enum):
     SCATTERED = auto()
@@ -24,13 +27,8 @@ class Arrangement(Enum):
     SORTED = auto()  # They are also in the window's order.
 
 
-def arrangement_for(
-    window: WindowCall, source: Node, plan: ResolvedPlan, earlier: Mapping[Node, WindowCall | None]
-) -> Arrangement:
-    """Return how the rows of `source` lie.
-
-    `earlier` has the nodes of the windows so far: with the window if it has sorted the rows, and otherwise with None.
-    """
+def arrangement_for(window: WindowCall, source: Node, plan: ResolvedPlan, earlier: EarlierWindows) -> Arrangement:
+    """Return how the rows of `source` lie."""
     keys: Expression = replace(window, operands=(*window.partition, *window.order))
 
     # Express the keys in the columns of each earlier node, for as long as the rows stay in place.

@@ -245,7 +245,7 @@ class Compiler:
             if len(node.inputs) > 1 and not self.plan.keeps_sources:
                 self._set_branches(node, with_shared_sources(self._branches_of(node)))
             if node in to_spread and node in self._tables:
-                self._tables[node] = self._table_planner.spread(node, self._tables[node])
+                self._tables[node] = self._table_planner.spread(self._tables[node])
             elif node in to_spread:
                 self._branches[node] = [self.stages.spread(self._branches[node])]
 

@@ -14,7 +14,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.dataset import nodes
-from jobrunner.dataset.expressions.tree import Column, Expression, WindowCall, columns_in, functions_in, struct, when
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, struct, when
 from jobrunner.dataset.lineage import UNKNOWN_SCHEMA, RowSchema
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import (
@@ -30,7 +30,7 @@ from jobrunner.dataset.plan import (
     keeps_unmatched,
     struct_fields,
 )
-from jobrunner.dataset.planning.arrangements import Arrangement, arrangement_for
+from jobrunner.dataset.planning.arrangements import Arrangement, EarlierWindows, arrangement_for
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records, group_caller
@@ -67,6 +67,7 @@ class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     types: Types
     order: tuple[SortKey, ...] = ()
     order_call: CallSite | None = None  # The call that defines `order`, such as a sort, aggregate or join.
+    windows: EarlierWindows = {}
 
     @property
     def schema(self) -> RowSchema:
@@ -100,7 +101,6 @@ class TablePlanner:
         self._records = records
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
         self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. `key_set` and `_join` share them.
-        self._windows: dict[Node, WindowCall | None] = {}  # For `arrangement_for`.
 
     def step_for(self, node: Node, *, is_ordered: bool) -> Callable[..., TypedBranches | Sequence[Branch]] | None:
         """Return the function that compiles a node from its input tables, or None if it must run on Python values.
@@ -291,12 +291,10 @@ class TablePlanner:
                 branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
         return branch.then(Sort(table.order), table.order_call)
 
-    def spread(self, node: Node, table: TypedBranches) -> TypedBranches:
-        """Divide the rows of a node evenly among many tasks, in order."""
-        # A later window must not assume that the rows still lie as this one has left them.
-        self._windows.pop(node, None)
+    def spread(self, table: TypedBranches) -> TypedBranches:
+        """Divide the rows evenly among many tasks, in order."""
         table = self.in_order(table)
-        return replace(table, branches=[self._stages.spread(table.branches)])
+        return TypedBranches([self._stages.spread(table.branches)], table.types)
 
     def _by_range(
         self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
@@ -478,8 +476,8 @@ class TablePlanner:
         # The rows have been put back in their order for a user's function.
         arrangement = Arrangement.SCATTERED
         if not node.functions:
-            arrangement = arrangement_for(window, node.inputs[0], self._plan, self._windows)
-            self._windows[node] = None
+            arrangement = arrangement_for(window, node.inputs[0], self._plan, table.windows)
+            table = replace(table, windows={**table.windows, node: None})
 
         if node.name not in self._plan.columns(node):
             return table if is_ordered else self.unordered(table)
@@ -498,7 +496,7 @@ class TablePlanner:
         if arrangement is Arrangement.SCATTERED:
             table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered)
         if arrangement is Arrangement.SCATTERED or (arrangement is Arrangement.PARTITIONED and node.reducer is None):
-            self._windows[node] = window
+            table = replace(table, windows={node: window})
             if sort_keys:
                 table = table.then(Sort(tuple(sort_keys)))
 
