@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
+import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
@@ -306,18 +307,29 @@ class MapNode(Node, frozen=True, eq=False):
         return inputs[0] if self.method == "filter" else UNKNOWN_SCHEMA
 
 
+class StoredFields(msgspec.Struct, frozen=True):
+    """What was known about the fields of records without a schema when they were materialized."""
+
+    names: Mapping[object, bool] = {}  # Their `KnownFields`, which include those of dropped records.
+
+    # About the fields that only some records have with a type. See `planning/known_types.py`.
+    mark_depth: int = 0
+    mixed_in: tuple[tuple[tuple[str, ...], pa.DataType], ...] = ()
+
+
 class DecodeNode(MapNode, frozen=True, eq=False):
     """The records of a materialized dataset without a schema, with the types that were known when it was stored."""
 
     stored_schema: RowSchema = UNKNOWN_SCHEMA
-    fields: Mapping[object, bool] = {}  # Its `KnownFields`, which include those of dropped records.
-
-    # What was known about the fields that only some records have with a type. See `planning/known_types.py`.
-    mark_depth: int = 0
-    mixed_in: tuple[tuple[tuple[str, ...], pa.DataType], ...] = ()
+    fields: StoredFields = StoredFields()
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         return self.stored_schema
+
+
+def restored_fields(node: Node) -> StoredFields:
+    """Return what a node knows about its fields from an earlier job."""
+    return node.fields if isinstance(node, DecodeNode) else StoredFields()
 
 
 # --- groups ----------------------------------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ from jobrunner.dataset.local_execution import (
     schemaless_bytes,
 )
 from jobrunner.dataset.materialized import RecordDecoder, decode_batches, stored_fields
-from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, provenance_of, reads_of, whole_plan
+from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, StoredFields, provenance_of, reads_of, whole_plan
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import CallSite, Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
@@ -384,16 +384,10 @@ def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite, origin: Pr
         return read(Input((url,), Arrow(columns=tuple(schema.types)), on_error="fail"))
 
     lines = read(Input((f"{url}/{MAIN_OUTPUT}",), Text(encoding="utf-8"), on_error="fail"))
-    decoded = partial(
-        DecodeNode,
-        call,
-        (lines,),
-        limits=CallLimits(),
-        stored_schema=schema,
-        fields=stored_fields(url),
-        mark_depth=compiled.mark_depth,
-        mixed_in=mixed_in_columns(compiled.optimized),
+    fields = StoredFields(
+        names=stored_fields(url), mark_depth=compiled.mark_depth, mixed_in=mixed_in_columns(compiled.optimized)
     )
+    decoded = partial(DecodeNode, call, (lines,), limits=CallLimits(), stored_schema=schema, fields=fields)
     if compiled.gives_batches:
         return decoded(method="map_batches", function=decode_batches)
     return decoded(method="map", function=RecordDecoder(snapshot_of(compiled.graph).classes))

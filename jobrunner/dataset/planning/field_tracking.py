@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from jobrunner.dataset.expressions.tree import field_path, walk
 from jobrunner.dataset.fields import FieldStep, missing_field_key
 from jobrunner.dataset.lineage import EVERY_COLUMN
-from jobrunner.dataset.nodes import DecodeNode
+from jobrunner.dataset.nodes import restored_fields
 from jobrunner.dataset.plan import (
     Node,
     PlanEdge,
@@ -158,5 +158,5 @@ def field_step(node: Node) -> FieldStep:
         dropped=sorted(name for name in lineage.removed if name not in renamed),
         renamed=renamed,
         added=[name for name, origin in lineage.named.items() if origin.column not in renamed],
-        stored=dict(node.fields) if isinstance(node, DecodeNode) else {},
+        stored=dict(restored_fields(node).names),
     )

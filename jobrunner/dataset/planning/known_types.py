@@ -8,7 +8,7 @@ from itertools import product
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset.expressions.tree import Call, columns_in, walk
 from jobrunner.dataset.lineage import COPYING, Derivation, RowSchema
-from jobrunner.dataset.nodes import DecodeNode, output_of
+from jobrunner.dataset.nodes import output_of, restored_fields
 from jobrunner.dataset.operators import ToTypedRows
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.planning.branches import Branch
@@ -35,8 +35,8 @@ class TypeKeeper:
         self._depths: dict[Node, int] = {}  # See `mark_depth`.
 
     def before(self, edge: PlanEdge, branch: Branch) -> Branch:
-        if isinstance(edge.node, DecodeNode) and edge.node.mark_depth:
-            self._depths[edge.node] = edge.node.mark_depth
+        if stored_depth := restored_fields(edge.node).mark_depth:
+            self._depths[edge.node] = stored_depth
         if edge.lineage.is_opaque:
             return self.unmarked(edge.source, branch)
 
@@ -155,9 +155,8 @@ def mixed_in_columns(plan: ResolvedPlan) -> tuple[MixedInColumn, ...]:
     for node in topological(output):
         if plan.is_typed(node):
             continue
-        if isinstance(node, DecodeNode):
-            reached[node] = {MixedInColumn(*column): None for column in node.mixed_in}
 
+        reached[node] = {MixedInColumn(*column): None for column in restored_fields(node).mixed_in}
         for edge in plan.edges(node):
             columns = list(reached[edge.source])
             if len(node.inputs) > 1:
