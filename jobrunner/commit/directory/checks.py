@@ -12,8 +12,7 @@ from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
 from jobrunner.commit.nesting import refuse_nested
-from jobrunner.data.storage.client_cache import refresh
-from jobrunner.data.storage.urls import is_local, is_utf8_encodable, local_path
+from jobrunner.data.storage.urls import canonical_url, is_local, is_utf8_encodable, local_path
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
@@ -29,8 +28,7 @@ def canonical_output(url: str) -> str:
     path = local_path(url, "output")
     if not path or "\0" in path:
         raise SpecError(f"output: {url!r} is not the path of a directory")
-    refresh(path)
-    output = os.path.realpath(path)
+    output = canonical_url(url)
     if not is_utf8_encodable(output):
         raise SpecError(f"output: the path {output!a} is not UTF-8")
     return output

@@ -132,9 +132,9 @@ class RenameDisk:
         entry = self._tree.info(target)
         if entry is None or self._tree.info(source) is None:
             return
-        if not entry.is_directory or self._tree.list(target):
+        if not entry.is_directory:
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
-        self._tree.delete_empty(target)
+        self.rmdir(target)
 
 
 def rename_over_empty(tree: FileTree, source: str, target: str) -> RenameResult:
