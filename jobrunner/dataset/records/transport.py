@@ -260,7 +260,9 @@ class PackedWindow(OnBatches, frozen=True):
                 source_type=source_type,
             )
             yield from operator.run(items)
-        except (ColumnTypeError, SpecError) as error:
+        except ColumnTypeError as error:
+            raise Fatal(f"{window}: {error.reason or error}") from None
+        except SpecError as error:
             raise Fatal(f"{window}: {error}") from None
 
     def _converted(self, column: pa.Array, data_type: pa.DataType) -> pa.Array:

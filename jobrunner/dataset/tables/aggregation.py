@@ -416,8 +416,10 @@ def result_rows(groups: pa.RecordBatch, key_names: Sequence[str], results: Seque
             columns[result.name] = _result_column(result, groups)
         except folding.SumOverflow as error:
             total = Decimal(f"{error.unscaled}e{-result.state.type.scale}")
+            label = "" if result.name.startswith(HIDDEN_PREFIX) else f"{result.name}="
+            group = f" for the group {shown_row(keys, error.row)}" if key_names else ""
             raise Fatal(
-                f"aggregate: {result.name}={result.shown} is {total} for the group {shown_row(keys, error.row)}, "
+                f"aggregate: {label}{result.shown} is {total}{group}, "
                 f"which overflows {result.type}; cast the values to a decimal with fewer places, or to float64"
             ) from None
     return batch_of(columns, len(groups))

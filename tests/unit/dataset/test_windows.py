@@ -99,6 +99,12 @@ def test_sum_is_exact_or_fails(function: Any) -> None:
         rows.select(x=function.over()).collect()
 
 
+def test_overflow_does_not_name_a_hidden_column() -> None:
+    rows = jr.from_items([{"n": 2**62}] * 2).map(dict)
+    with pytest.raises(jr.TaskError, match=re.escape(f"aggregate: Sum(field='n') is {2**63}, which overflows")):
+        rows.select(x=jr.Sum("n").over()).collect()
+
+
 @pytest.mark.parametrize(
     ("mistake", "advice"),
     [
