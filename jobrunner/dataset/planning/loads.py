@@ -5,6 +5,7 @@ Each node that new rows reach gets a `_NewRows`, which says what its results ove
 a single run. A step is accepted only if `_after` has a rule for the role that new rows play in it.
 """
 
+import logging
 from collections.abc import Callable, Iterable, Sequence, Set
 from itertools import zip_longest
 
@@ -40,6 +41,8 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.engine.graph.stages import per_run_error
 from jobrunner.support.errors import SpecError
+
+logger = logging.getLogger(__name__)
 
 _Copies = frozenset[str]  # The columns that hold one value unchanged.
 
@@ -206,8 +209,7 @@ def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) 
             "into a table, or remove skip_existing() to compute all rows again"
         )
 
-    after_skip = downstream(output, lambda node: node is skip)
-    after_split = downstream(output, lambda node: node in after_skip and node.row_count.splits_rows)
+    after_split = _after_split(output, skip)
     steps = [
         str(node.call)
         for node in topological(output)
@@ -222,6 +224,25 @@ def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) 
             "would never let a failed one through again; move skip_existing() after that step, with a key for each of "
             'its rows, or use on_error="fail"'
         )
+
+
+def warn_of_partial_keys(output: Node, skip: Node) -> None:
+    """Warn if a limit may keep only some of the rows that share a key."""
+    after_split = _after_split(output, skip)
+    for node in topological(output):
+        if node in after_split and any(use.role is InputRole.LIMITED for use in node.uses):
+            logger.warning(
+                "%s may keep only some rows of a key, and %s would skip the others in all later runs; "
+                "move limit() before flat_map() or explode()",
+                node.call,
+                skip.call,
+            )
+
+
+def _after_split(output: Node, skip: Node) -> set[Node]:
+    """Return the nodes in which several rows may come from one that a skip has let through."""
+    after_skip = downstream(output, lambda node: node is skip)
+    return downstream(output, lambda node: node in after_skip and node.row_count.splits_rows)
 
 
 def refuse_stored_samples(output: Node, is_output: Callable[[Provenance], bool]) -> None:
