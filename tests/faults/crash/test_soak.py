@@ -36,10 +36,11 @@ PERIODS = 4
 LEVELED_AFTER_S = 3_000
 
 # With the defaults, these jobs would need most of a day to fill the history and the log.
+# The log shrinks by whole segments, so large ones would hide a slow leak.
 SETTINGS = {
     "limits.jobs_kept_max": 50,
-    "raft.segment_bytes_max": 1 << 20,
-    "raft.snapshot_bytes": 1 << 20,
+    "raft.segment_bytes_max": 64 << 10,
+    "raft.snapshot_bytes": 256 << 10,
     "raft.trailing_entries": 1_000,
 }
 
@@ -147,4 +148,6 @@ def test_cluster_lasts(tmp_path: Path) -> None:
 
     assert totals["jobs"] >= SUBMITTERS
     if SECONDS >= LEVELED_AFTER_S:
-        assert [name for name, (_, second, _, last) in medians.items() if last > 1.1 * second + 2] == []
+        for name, (_, second, _, last) in medians.items():
+            noise = 0.1 if name.endswith("MiB") else 2
+            assert last <= 1.1 * second + noise, f"{name} keeps growing"
