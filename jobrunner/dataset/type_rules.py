@@ -152,7 +152,7 @@ def aggregated_schema(key: Key, results: Mapping[str, reducers.Reducer], schema:
     types = {name: type_of(value, schema) for name, value in zip(key.names, key.values, strict=False)}
     for name, reducer in results.items():
         with suppress(SpecError) if schema.is_open else nullcontext():
-            types[name] = reduced_type(name, reducer, schema)
+            types[name] = reduced_type(f"{name}={reducer}", reducer, schema)
 
     # The result of a key function need not have an Arrow type.
     return _updated({}, types, is_open=schema.is_open or key.function is not None)
@@ -162,11 +162,12 @@ def window_type(window: WindowCall, reducer: reducers.Reducer | None, schema: Ro
     if window.name == "shift":
         return type_of(window.arguments[0], schema)
     if window.name == "cum_sum":
-        return reduced_type("cum_sum", reducers.Sum(window.arguments[0]), schema)
-    return pa.int64() if reducer is None else reduced_type("window", reducer, schema)
+        return reduced_type(str(window), reducers.Sum(window.arguments[0]), schema)
+    return pa.int64() if reducer is None else reduced_type(str(window), reducer, schema)
 
 
-def reduced_type(name: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.DataType | None:
+def reduced_type(shown: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.DataType | None:
+    """Return the type of a reducer's result, if it is known. Raises SpecError, which calls the reducer `shown`."""
     if isinstance(reducer, reducers.Count | reducers.Distinct):
         return pa.int64()
 
@@ -176,18 +177,18 @@ def reduced_type(name: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.
     if isinstance(reducer, reducers.Collect):
         return pa.list_(data_type)
     if reducer.field is None:
-        raise SpecError(f"{name}={reducer} would receive whole rows; name a field, such as {list(schema.types)[-1]!r}")
+        raise SpecError(f"{shown} would receive whole rows; name a field, such as {list(schema.types)[-1]!r}")
     if isinstance(reducer, reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile):
-        return _numeric_result_type(name, reducer, arrow_types.value_type(data_type))
+        return _numeric_result_type(shown, reducer, arrow_types.value_type(data_type))
     if not (is_comparable(data_type) or arrow_types.is_list(data_type)):
-        raise SpecError(f"{name}={reducer} cannot compare values of the type {data_type}")
+        raise SpecError(f"{shown} cannot compare values of the type {data_type}")
     if isinstance(reducer, reducers.TopK):
         return pa.list_(data_type)
     return data_type
 
 
 def _numeric_result_type(
-    name: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, data_type: pa.DataType
+    shown: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, data_type: pa.DataType
 ) -> pa.DataType:
     # Keep the null type, because in another run the column may be a duration or a decimal.
     if pa.types.is_null(data_type) and isinstance(reducer, reducers.Sum | reducers.Mean):
@@ -201,7 +202,7 @@ def _numeric_result_type(
         fix = "cast() it"
         if _family_name(data_type) == "text" and isinstance(reducer.field, str):
             fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
-        raise SpecError(f"{name}={reducer} needs numbers, and cannot take values of the type {data_type}; {fix}")
+        raise SpecError(f"{shown} needs numbers, and cannot take values of the type {data_type}; {fix}")
     if not isinstance(reducer, reducers.Sum) or pa.types.is_floating(data_type):
         return pa.float64()
     if not pa.types.is_decimal(data_type):

@@ -421,7 +421,8 @@ class TablePlanner:
                 source = self._find_or_add(inputs, struct(*schema.types))
             source_type = type_of(reducer.field, schema)
             field = self._plan.row_schemas[node].arrow.field(name)
-            results.append(plan_reducer(reducer, source=source, source_type=source_type, result=field))
+            shown = f"aggregate: {field.name}={reducer}"
+            results.append(plan_reducer(reducer, source=source, source_type=source_type, result=field, shown=shown))
         return results
 
     def _aggregate(self, node: nodes.AggregateNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:

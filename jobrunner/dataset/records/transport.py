@@ -263,7 +263,7 @@ class PackedWindow(OnBatches, frozen=True):
         except ColumnTypeError as error:
             raise Fatal(f"{window}: {error.reason or error}") from None
         except SpecError as error:
-            raise Fatal(f"{window}: {error}") from None
+            raise Fatal(str(error)) from None
 
     def _converted(self, column: pa.Array, data_type: pa.DataType) -> pa.Array:
         if not computes_with_values(self.window):

@@ -145,9 +145,9 @@ class ResultColumn(msgspec.Struct, frozen=True):
 
 
 def plan_reducer(
-    reducer: reducers.Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field
+    reducer: reducers.Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field, shown: str
 ) -> ResultColumn:
-    """Return how to compute a reducer of the column `source`."""
+    """Return how to compute a reducer of the column `source`. Messages call it `shown`."""
     folds: dict[type, Fold] = {
         reducers.Count: "count",
         reducers.Min: "min",
@@ -176,7 +176,7 @@ def plan_reducer(
     if isinstance(reducer, reducers.Mean):
         count = StateColumn("count", source, pa.int64())
     unit = getattr(value_type(source_type), "unit", "")
-    return ResultColumn(result.name, result.type, state, count, shown=str(reducer), unit=unit)
+    return ResultColumn(result.name, result.type, state, count, shown=shown, unit=unit)
 
 
 class GroupingSpec(msgspec.Struct, frozen=True):
@@ -416,10 +416,10 @@ def result_rows(groups: pa.RecordBatch, key_names: Sequence[str], results: Seque
             columns[result.name] = _result_column(result, groups)
         except folding.SumOverflow as error:
             total = Decimal(f"{error.unscaled}e{-result.state.type.scale}")
-            label = "" if result.name.startswith(HIDDEN_PREFIX) else f"{result.name}="
-            group = f" for the group {shown_row(keys, error.row)}" if key_names else ""
+            key = shown_row(keys, error.row)
+            group = f" for the group {key}" if key else ""
             raise Fatal(
-                f"aggregate: {label}{result.shown} is {total}{group}, "
+                f"{result.shown} is {total}{group}, "
                 f"which overflows {result.type}; cast the values to a decimal with fewer places, or to float64"
             ) from None
     return batch_of(columns, len(groups))

@@ -61,11 +61,12 @@ def window_operator(
     # Messages call the column by the user's name or expression.
     shown = [str(parse_field(argument)) for argument in window.arguments]
     reducer = window.options.get("reducer", Sum)(*shown)
-    data_type = reduced_type("window", reducer, RowSchema(dict.fromkeys(shown, source_type), is_open=False))
+    data_type = reduced_type(str(window), reducer, RowSchema(dict.fromkeys(shown, source_type), is_open=False))
     if window.name == "cum_sum" and source is not None:
         return RunningSum(name, keys, source=source, type=data_type)
 
-    result = plan_reducer(reducer, source=source, source_type=source_type, result=pa.field(name, data_type))
+    field = pa.field(name, data_type)
+    result = plan_reducer(reducer, source=source, source_type=source_type, result=field, shown=str(window))
     return ReducePartitions(name, keys, result)
 
 

@@ -99,10 +99,13 @@ def test_sum_is_exact_or_fails(function: Any) -> None:
         rows.select(x=function.over()).collect()
 
 
-def test_overflow_does_not_name_a_hidden_column() -> None:
-    rows = jr.from_items([{"n": 2**62}] * 2).map(dict)
-    with pytest.raises(jr.TaskError, match=re.escape(f"aggregate: Sum(field='n') is {2**63}, which overflows")):
-        rows.select(x=jr.Sum("n").over()).collect()
+@pytest.mark.parametrize("has_schema", [False, True])
+def test_overflow_does_not_name_a_hidden_column(has_schema: bool) -> None:
+    table = jr.from_arrow(pa.table({"n": [2**62] * 2}))
+    rows = table if has_schema else table.map(dict)
+    window = jr.Sum("n").over(c("n") % 2)
+    with pytest.raises(jr.TaskError, match=re.escape(f"{window} is {2**63}, which overflows")):
+        rows.select(x=window).collect()
 
 
 @pytest.mark.parametrize(
@@ -164,7 +167,7 @@ def test_values_without_a_schema_are_summed_in_the_common_type_of_all_tasks() ->
     assert window(jr.Max("v"), None) == [None]
     with pytest.raises(jr.TaskError, match="int64, string; cast"):
         window(jr.Max("v"), 1, "x")
-    with pytest.raises(jr.TaskError, match=r"Sum.*'v'"):
+    with pytest.raises(jr.TaskError, match=r'Sum.*"v"'):
         window(jr.Sum("v"), "x")
     with pytest.raises(jr.TaskError, match="no record has the field 'w'"):
         window(jr.Sum("w"), 1)
