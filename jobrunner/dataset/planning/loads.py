@@ -227,13 +227,14 @@ def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) 
 
 
 def warn_of_partial_keys(output: Node, skip: Node) -> None:
-    """Warn if a limit may keep only some of the rows that share a key."""
+    """Warn if a limit or a sample may keep only some of the rows that share a key."""
     after_split = _after_split(output, skip)
     for node in topological(output):
-        if node in after_split and any(use.role is InputRole.LIMITED for use in node.uses):
+        uses_positions = any(use.role in (InputRole.LIMITED, InputRole.RANDOMIZED) for use in node.uses)
+        if node in after_split and uses_positions and node.row_count.may_drop:
             logger.warning(
                 "%s may keep only some rows of a key, and %s would skip the others in all later runs; "
-                "move limit() before flat_map() or explode()",
+                "move that step before flat_map() or explode()",
                 node.call,
                 skip.call,
             )
