@@ -129,8 +129,9 @@ def _guides() -> dict[str, str]:
 def _status(section: str, name: str, guides: dict[str, str]) -> str:
     """Link to the first guide that names a setting: in full, as a variable, or in its section of a TOML file."""
     prefix = section.replace(".NAME", r"\.\w+")
+    # A subscript or a call is Python code, such as `cluster.workers[0]`.
     mention = re.compile(
-        rf"\b{prefix}\.{name}\b|_{section.upper()}__{name.upper()}\b|\[{prefix}\].*\n(\w.*\n)*{name} ="
+        rf"\b{prefix}\.{name}\b(?![\[(])|_{section.upper()}__{name.upper()}\b|\[{prefix}\].*\n(\w.*\n)*{name} ="
     )
     return next(
         (f"[stable]({path})" for path, text in guides.items() if name in text.lower() and mention.search(text)),
