@@ -11,10 +11,10 @@ from typing import Self
 
 from jobrunner.client.remote.client import Client
 from jobrunner.client.remote.handle import ENDED, JobHandle
-from jobrunner.cluster.directory import ClusterDir, Daemon
+from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
-from jobrunner.protocol.status import ClusterInfo
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.protocol.status import ClusterInfo, JobStatus
+from jobrunner.support.errors import SpecError, Unavailable, Unknown
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
@@ -25,6 +25,7 @@ from jobrunner.support.system.portability import descendants, send_signal
 _LOGS_BYTES_MAX = 8_000
 
 _ELECTION_WAIT_S = 60
+_ANSWER_WAIT_MIN_S = 1
 _POLL_S = 0.05
 
 
@@ -45,7 +46,7 @@ class LocalCluster:
         masters: The number of master processes.
         workers: The number of worker processes.
         slots: The number of concurrent tasks per worker.
-        settings: The cluster's settings, as {"section.key": value}.
+        settings: The cluster's settings, as {"section.key": value}. The three arguments above take precedence.
         directory: The cluster directory, which is kept after `close`. By default, a temporary directory.
         env: Extra environment variables for the daemons, such as JOBRUNNER_FAILPOINTS.
 
@@ -103,6 +104,9 @@ class LocalCluster:
     def close(self) -> None:
         """Stop all processes, and delete the files unless `directory` was given."""
         self._close_client()
+        if not self.directory.exists():
+            return
+
         for daemon in (*self.masters, *self.workers):
             self._signal_daemon(daemon, signal.SIGCONT)
         cluster_down(self.directory)
@@ -113,6 +117,8 @@ class LocalCluster:
     def client(self) -> Client:
         """A client for the cluster, created on first use."""
         if self._client is None:
+            if not (self.directory / CLUSTER_FILE).exists():
+                raise SpecError("the cluster is not running; use it inside `with LocalCluster() as cluster:`")
             self._client = Client.from_dir(self.directory, settings=self._settings)
         return self._client
 
@@ -146,9 +152,13 @@ class LocalCluster:
             AssertionError: The job has ended, so a fault would prove nothing.
             TimeoutError: The tasks did not finish in time.
         """
+        deadline = time.monotonic() + timeout
 
         def is_under_way() -> bool:
-            status = handle.status()
+            status = self._job_status(handle, deadline)
+            if status is None:
+                return False
+
             stages = [each for each in status.stages if stage in (None, each.name)]
             if not stages:
                 names = ", ".join(each.name for each in status.stages)
@@ -159,6 +169,14 @@ class LocalCluster:
             return sum(each.done for each in stages) >= count
 
         wait_until(is_under_way, timeout_s=timeout, what=f"the end of {count} tasks of job {handle.id}")
+
+    def _job_status(self, handle: JobHandle, deadline: float) -> JobStatus | None:
+        """Return None if no leader has answered by `deadline`. The handle's own client would wait for longer."""
+        left_s = max(deadline - time.monotonic(), _ANSWER_WAIT_MIN_S)
+        settings = {"limits.connect_timeout_ms": round(left_s * 1000)}
+        with Client.from_dir(self.directory, settings=settings) as client, suppress(Unavailable, Unknown):
+            return client.job(handle.id).status()
+        return None
 
     @property
     def _cluster(self) -> ClusterDir:
@@ -178,13 +196,27 @@ class LocalCluster:
         """Return the tail of each master and worker log."""
         return daemon_log_tails(self.directory, "*-*/*.log")
 
-    def kill_worker(self, number: int = 0) -> int:
-        """Kill the worker at index `number` of `workers`, and its running tasks, with SIGKILL. Return its pid."""
-        return self._signal_daemon(self.workers[number], signal.SIGKILL)
+    def kill_worker(self, worker: Daemon | int | None = None) -> int:
+        """Kill a worker and its running tasks with SIGKILL, and return its pid.
 
-    def kill_master(self, master_id: int) -> int:
-        """Kill the master with the id `master_id` with SIGKILL. Return its pid."""
-        return self._signal_daemon(self._cluster.master(master_id), signal.SIGKILL)
+        Args:
+            worker: One of `workers`, or its index. By default, the first one that is alive.
+
+        Raises:
+            AssertionError: No worker was given, and none is alive.
+        """
+        if worker is None:
+            worker = next((each for each in self.workers if each.alive), None)
+        if worker is None:
+            raise AssertionError("no worker is alive; call start_missing() first")
+
+        daemon = worker if isinstance(worker, Daemon) else self.workers[worker]
+        return self._signal_daemon(daemon, signal.SIGKILL)
+
+    def kill_master(self, master: Daemon | int) -> int:
+        """Kill `master`, which is one of `masters` or its id, with SIGKILL. Return its pid."""
+        daemon = master if isinstance(master, Daemon) else self._cluster.master(master)
+        return self._signal_daemon(daemon, signal.SIGKILL)
 
     def kill_leader(self) -> int:
         """Kill the leader with SIGKILL, waiting for one if necessary. Return its master id."""
@@ -194,12 +226,13 @@ class LocalCluster:
 
     def pause(self, daemon: Daemon) -> list[int]:
         """Suspend `daemon`, a master or worker, and its descendants with SIGSTOP. Return their pids, for `resume`."""
-        pids = [daemon.pid, *descendants(daemon.pid)]
+        pids = _process_tree(daemon)
         send_signal(pids, signal.SIGSTOP)
         return pids
 
-    def resume(self, pids: list[int]) -> None:
-        """Resume the processes `pids`, as returned by `pause`."""
+    def resume(self, paused: Daemon | list[int]) -> None:
+        """Resume `paused`, which is a master, a worker, or the pids that `pause` has returned."""
+        pids = _process_tree(paused) if isinstance(paused, Daemon) else paused
         send_signal(pids, signal.SIGCONT)
 
     def start_missing(
@@ -233,6 +266,11 @@ class LocalCluster:
         if number == signal.SIGKILL:
             wait_until(lambda: not daemon.alive, what=f"the exit of pid {daemon.pid}")
         return daemon.pid
+
+
+def _process_tree(daemon: Daemon) -> list[int]:
+    # The pid of a dead daemon may belong to another process by now.
+    return [daemon.pid, *descendants(daemon.pid)] if daemon.alive else []
 
 
 def daemon_log_tails(root: Path, pattern: str) -> str:

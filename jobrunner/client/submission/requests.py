@@ -44,7 +44,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
     # A worker that imports the user's script must not submit the job again.
     refuse_during_import()
     if not isinstance(job, JobDefinition):
-        raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
+        raise SpecError(f"the job must be a Job, such as Job(map=...) or dataset.to_job(format), not {job!r}")
 
     options = resolve_options(SubmitOptions, arguments)
     refuse_read_outside_task(options["params"] or ())

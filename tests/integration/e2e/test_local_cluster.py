@@ -1,13 +1,15 @@
-"""The waits of `LocalCluster`, and its use as `cluster=`."""
+"""The waits and faults of `LocalCluster`, and its use as `cluster=`."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, make_text
 from tests.support.jobs.crash_jobs import slow_reduce
 
@@ -51,3 +53,32 @@ def test_leader_waits_through_an_election(cluster: LocalCluster, monkeypatch: py
     answers = [replace(before, leader=None), replace(before, leader=killed)]
     monkeypatch.setattr(cluster, "status", lambda: answers.pop() if answers else cluster.client.cluster())
     assert cluster.leader().id != killed
+
+
+def test_faults_until_nothing_is_left(tmp_path: Path) -> None:
+    # If `wait_for_tasks` used this limit instead of its own, the test would time out.
+    settings = {**SETTINGS, "limits.connect_timeout_ms": 3_600_000}
+    with LocalCluster(masters=1, workers=2, slots=1, settings=settings) as cluster:
+        first, second = cluster.workers
+        process = psutil.Process(first.pid)
+        cluster.pause(first)
+        wait_until(lambda: process.status() == psutil.STATUS_STOPPED)
+        cluster.resume(first)
+        wait_until(lambda: process.status() != psutil.STATUS_STOPPED)
+
+        assert [cluster.kill_worker(first), cluster.kill_worker()] == [first.pid, second.pid]
+        assert cluster.pause(first) == []
+        with pytest.raises(AssertionError, match="no worker is alive"):
+            cluster.kill_worker()
+
+        rows = jr.from_items([{"n": 1}])
+        with pytest.raises(jr.SpecError, match="to_job"):
+            cluster.client.submit(rows, output=tmp_path / "out")
+        handle = cluster.client.submit(rows.to_job("jsonl"), output=tmp_path / "out")
+        cluster.kill_master(cluster.leader())
+        with pytest.raises(TimeoutError):
+            cluster.wait_for_tasks(handle, 1, timeout=0.1)
+
+    cluster.close()
+    with pytest.raises(jr.SpecError, match="not running"):
+        rows.collect(cluster=cluster)
