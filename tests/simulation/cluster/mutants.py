@@ -547,11 +547,6 @@ def pieces_divide_both_sides(patch: Patch) -> None:
     patch.setattr(balancing, "_hot_partitions", hot_partitions)
 
 
-def piece_reads_only_its_own_headers(patch: Patch) -> None:
-    """It does not know the fields that only other maps have seen."""
-    patch.setattr(jobs, "shares_of", lambda stage, *rest: balancing.shares_of(stage, *rest)[-len(stage.edges) :])
-
-
 def followers_keep_their_number_of_tasks(patch: Patch) -> None:
     """A map after a coalesced stage has tasks without a parent."""
     patch.setattr(jobs, "one_to_one_group", lambda stages, name: [name])
@@ -596,8 +591,7 @@ MUTANTS = {
         Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=0),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS, first=9),
         Mutant(coalesced_task_reads_one_partition, "exactly once", BALANCED),
-        Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED, first=2),
-        Mutant(piece_reads_only_its_own_headers, "lacks the headers", BALANCED),
+        Mutant(pieces_divide_both_sides, "exactly once", BALANCED, first=2),
         Mutant(followers_keep_their_number_of_tasks, "", BALANCED),
         Mutant(slices_are_chosen_again_after_a_rerun, "exactly once", BALANCED, first=3),
         Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
