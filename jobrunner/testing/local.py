@@ -171,9 +171,10 @@ class LocalCluster:
         wait_until(is_under_way, timeout_s=timeout, what=f"the end of {count} tasks of job {handle.id}")
 
     def _job_status(self, handle: JobHandle, deadline: float) -> JobStatus | None:
-        """Return None if no leader has answered by `deadline`. The handle's own client would wait for longer."""
+        """Return None if no leader answers in time. The handle's own client could wait past `deadline`."""
         left_s = max(deadline - time.monotonic(), _ANSWER_WAIT_MIN_S)
-        settings = {"limits.connect_timeout_ms": round(left_s * 1000)}
+        wait_s = min(left_s, _ELECTION_WAIT_S)
+        settings = {"limits.connect_timeout_ms": round(wait_s * 1000)}
         with Client.from_dir(self.directory, settings=settings) as client, suppress(Unavailable, Unknown):
             return client.job(handle.id).status()
         return None

@@ -1,5 +1,6 @@
 """The waits and faults of `LocalCluster`, and its use as `cluster=`."""
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,6 +28,7 @@ def test_wait_for_tasks_returns_only_in_the_middle_of_a_job(cluster: LocalCluste
 
     cluster.wait_for_tasks(handle, 3)
     assert [stage.done for stage in handle.status().stages] == [3, 0]
+    cluster.wait_for_tasks(handle, 3, timeout=math.inf)
     with pytest.raises(TimeoutError):
         cluster.wait_for_tasks(handle, 1, stage="reduce", timeout=0.1)
     with pytest.raises(jr.SpecError, match="its stages are map, reduce"):
