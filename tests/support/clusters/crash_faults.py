@@ -70,8 +70,7 @@ def make_ready(cluster: LocalCluster, *, workers: int | None = None) -> None:
     With `workers`, wait only until that many have a session; the others may still be starting.
     """
     for daemon in [*cluster.masters, *cluster.workers]:
-        if daemon.alive:
-            cluster.resume([daemon.pid, *descendants(daemon.pid)])
+        cluster.resume(daemon)
     cluster.start_missing(wait=workers is None)
     wait_until(lambda: all(m.role in ("leader", "follower") for m in cluster.status().masters), what="all masters")
     if workers is not None:
