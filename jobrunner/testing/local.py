@@ -13,8 +13,8 @@ from jobrunner.client.remote.client import Client
 from jobrunner.client.remote.handle import ENDED, JobHandle
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
-from jobrunner.protocol.status import ClusterInfo, JobStatus
-from jobrunner.support.errors import SpecError, Unavailable, Unknown
+from jobrunner.protocol.status import ClusterInfo
+from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
@@ -25,7 +25,6 @@ from jobrunner.support.system.portability import descendants, send_signal
 _LOGS_BYTES_MAX = 8_000
 
 _ELECTION_WAIT_S = 60
-_ANSWER_WAIT_MIN_S = 1
 _POLL_S = 0.05
 
 
@@ -151,14 +150,9 @@ class LocalCluster:
             SpecError: The job has no such stage.
             AssertionError: The job has ended, so a fault would prove nothing.
             TimeoutError: The tasks did not finish in time.
+            Unavailable: No leader has answered for `limits.connect_timeout_ms`.
         """
-        deadline = time.monotonic() + timeout
-
-        def is_under_way() -> bool:
-            status = self._job_status(handle, deadline)
-            if status is None:
-                return False
-
+        for status in handle.watch(timeout):
             stages = [each for each in status.stages if stage in (None, each.name)]
             if not stages:
                 names = ", ".join(each.name for each in status.stages)
@@ -166,18 +160,8 @@ class LocalCluster:
             if status.state in ENDED:
                 reason = status.error.message if status.error else "give it more input, or let its later tasks wait"
                 raise AssertionError(f"job {handle.id} has already ended ({status.state}): {reason}")
-            return sum(each.done for each in stages) >= count
-
-        wait_until(is_under_way, timeout_s=timeout, what=f"the end of {count} tasks of job {handle.id}")
-
-    def _job_status(self, handle: JobHandle, deadline: float) -> JobStatus | None:
-        """Return None if no leader answers in time. The handle's own client could wait past `deadline`."""
-        left_s = max(deadline - time.monotonic(), _ANSWER_WAIT_MIN_S)
-        wait_s = min(left_s, _ELECTION_WAIT_S)
-        settings = {"limits.connect_timeout_ms": round(wait_s * 1000)}
-        with Client.from_dir(self.directory, settings=settings) as client, suppress(Unavailable, Unknown):
-            return client.job(handle.id).status()
-        return None
+            if sum(each.done for each in stages) >= count:
+                return
 
     @property
     def _cluster(self) -> ClusterDir:

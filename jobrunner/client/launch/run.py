@@ -121,7 +121,7 @@ def follow_on_cluster(
     try:
         status = wait_for_end(handle, on_status, timeout_s)
     except TimeoutError as error:
-        raise Unavailable(f"{error}; it is still running: wait again, or `jobrunner kill {job}`") from error
+        raise Unavailable(f"{error}; the job was not stopped: wait again, or `jobrunner kill {job}`") from error
     except KeyboardInterrupt:
         raise KeyboardInterrupt(
             f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"

@@ -7,7 +7,7 @@ from os import PathLike
 from typing import Self, Unpack
 
 from jobrunner.client.remote.client import Client, remote_cluster
-from jobrunner.client.remote.handle import JobHandle, JobResult
+from jobrunner.client.remote.handle import ENDED, JobHandle, JobResult
 from jobrunner.client.remote.kv import AsyncKv
 from jobrunner.client.remote.locks import AsyncLock, make_lock_handle, new_async_lock
 from jobrunner.engine.graph.stages import JobDefinition
@@ -76,9 +76,12 @@ class AsyncClient:
     async def wait(self, handle: JobHandle) -> JobResult:
         """Wait for the job of `handle`. Raises TaskError or JobKilled. Cancelling the call leaves the job running."""
         while True:
+            # Unlike a short wait, this raises Unavailable if the cluster is gone.
+            status = await asyncio.to_thread(handle.status)
+            if status.state in ENDED:
+                break
             with suppress(TimeoutError):
                 await asyncio.to_thread(handle.ended, _WAIT_S)
-                break
 
         return await asyncio.to_thread(handle.wait)
 

@@ -8,6 +8,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -57,13 +58,16 @@ class ClusterConnection:
         self._has_responded = False
         self._closed = False
 
-    def call(self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0) -> Reply:
+    def call(
+        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, timeout_s: float = math.inf
+    ) -> Reply:
         """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
 
         Raises the error returned by the masters, or Unavailable or Unknown if none was reached within
-        `limits.connect_timeout_ms`.
+        `limits.connect_timeout_ms`, or within `timeout_s` if that is shorter. The long poll adds to either limit.
         """
-        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms))
+        deadline_s = min(timeout_s, self._limits.connect_timeout_ms / 1000)
+        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
 
     def pages(self, request: msgspec.Struct, reply: type[Page]) -> Iterator[Page]:
         """Yield all pages of a listing, passing the `next` of each page as the `after` of the following request."""

@@ -39,7 +39,15 @@ from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, trial_warning_of
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
-from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
+from jobrunner.support.errors import (
+    CorruptData,
+    JobEnded,
+    JobKilled,
+    JobrunnerError,
+    SpecError,
+    TaskError,
+    Unavailable,
+)
 from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
 from jobrunner.support.spec.file_counts import bad_input_warnings
@@ -67,6 +75,9 @@ _UNREACHABLE_VERSION = (1 << 63) - 1
 _SLOW_SETUP_S = 1.0
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
+
+# The time that the leader gets to answer when a timeout is about to expire, so that a timeout of 0 sees a finished job.
+_ANSWER_WAIT_MIN_S = 2.0
 
 # Longer records are truncated in error messages.
 _RECORD_BYTES_MAX = 200
@@ -167,7 +178,8 @@ class JobHandle(NoPublicConstructor):
         Raises:
             TaskError: The job failed.
             JobKilled: The job was killed.
-            TimeoutError: The job has not finished in time. It keeps running.
+            TimeoutError: The job has not finished in time, or no leader has answered. The job is not stopped.
+            Unavailable: No leader has answered for `limits.connect_timeout_ms`, and the timeout has not expired.
         """
         status = wait_for_end(self, notebook_progress(), timeout)
         return result_for_python(
@@ -185,7 +197,7 @@ class JobHandle(NoPublicConstructor):
             left_s = max(0.0, deadline - time.monotonic())
             wait_ms = round(min(_WAIT_MS, left_s * 1000))
             request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
-            status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
+            status = self._status_before(deadline, request, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not cleanup):
                 _delete_sentinel_if_no_access(status, self._storage)
                 self._wait_for_output(status)
@@ -209,7 +221,7 @@ class JobHandle(NoPublicConstructor):
         try:
             while True:
                 is_answered = long_poll.is_done
-                status = long_poll.result() if is_answered else self.status()
+                status = long_poll.result() if is_answered else self._status_before(deadline, GetJob(self.id))
                 version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
                 if version != last_version:
                     last_version = version
@@ -228,6 +240,17 @@ class JobHandle(NoPublicConstructor):
                 long_poll.wait(min(_POLL_S, left_s))
         finally:
             long_poll.cancel()
+
+    def _status_before(self, deadline: float, request: GetJob | WaitJob, *, long_poll_ms: int = 0) -> JobStatus:
+        """Send `request`. Raises TimeoutError if no leader has answered at the monotonic time `deadline`."""
+        left_s = deadline - time.monotonic() - long_poll_ms / 1000
+        timeout_s = max(left_s, _ANSWER_WAIT_MIN_S)
+        try:
+            return self._connection.call(request, JobStatus, long_poll_ms=long_poll_ms, timeout_s=timeout_s)
+        except Unavailable as error:
+            if time.monotonic() < deadline:
+                raise
+            raise TimeoutError(f"the state of job {self.id} is unknown: no leader has answered in time") from error
 
     def _wait_for_output(self, status: JobStatus) -> None:
         if status.state is JobState.COMMITTED and not self._has_waited_for_output:

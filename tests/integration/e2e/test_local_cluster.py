@@ -1,5 +1,6 @@
 """The waits and faults of `LocalCluster`, and its use as `cluster=`."""
 
+import asyncio
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -58,9 +59,7 @@ def test_leader_waits_through_an_election(cluster: LocalCluster, monkeypatch: py
 
 
 def test_faults_until_nothing_is_left(tmp_path: Path) -> None:
-    # If `wait_for_tasks` used this limit instead of its own, the test would time out.
-    settings = {**SETTINGS, "limits.connect_timeout_ms": 3_600_000}
-    with LocalCluster(masters=1, workers=2, slots=1, settings=settings) as cluster:
+    with LocalCluster(masters=1, workers=2, slots=1, settings=SETTINGS) as cluster:
         first, second = cluster.workers
         process = psutil.Process(first.pid)
         cluster.pause(first)
@@ -76,11 +75,29 @@ def test_faults_until_nothing_is_left(tmp_path: Path) -> None:
         rows = jr.from_items([{"n": 1}])
         with pytest.raises(jr.SpecError, match="to_job"):
             cluster.client.submit(rows, output=tmp_path / "out")
-        handle = cluster.client.submit(rows.to_job("jsonl"), output=tmp_path / "out")
-        cluster.kill_master(cluster.leader())
-        with pytest.raises(TimeoutError):
-            cluster.wait_for_tasks(handle, 1, timeout=0.1)
 
     cluster.close()
     with pytest.raises(jr.SpecError, match="not running"):
         rows.collect(cluster=cluster)
+
+
+def test_waits_end_without_a_leader(tmp_path: Path) -> None:
+    # If a wait used this limit instead of its own timeout, the test would time out.
+    settings = {**SETTINGS, "limits.connect_timeout_ms": 3_600_000}
+    with LocalCluster(masters=1, workers=1, slots=1, settings=settings) as cluster:
+        cluster.kill_worker()
+        handle = cluster.client.submit(jr.from_items([{"n": 1}]).to_job("jsonl"), output=tmp_path / "out")
+        cluster.kill_leader()
+
+        with pytest.raises(TimeoutError, match="no leader"):
+            cluster.wait_for_tasks(handle, 1, timeout=0.1)
+        with pytest.raises(TimeoutError, match="no leader"):
+            handle.wait(timeout=0.1)
+
+        # Longer waits still notice that the cluster is gone.
+        impatient = jr.AsyncClient.from_dir(cluster.directory, settings={"limits.connect_timeout_ms": 100})
+        with impatient.client as client:
+            with pytest.raises(jr.Unavailable):
+                next(client.job(handle.id).watch(timeout=3600))
+            with pytest.raises(jr.Unavailable):
+                asyncio.run(impatient.wait(client.job(handle.id)))
