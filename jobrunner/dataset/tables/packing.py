@@ -30,6 +30,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.data.columns.rows import column_of, shared_fields
+from jobrunner.data.formats.inputs import dicts_of
 from jobrunner.dataset.plan import HIDDEN_PREFIX
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 
@@ -144,8 +145,9 @@ def unpacked(column: pa.Array) -> list[Any]:
         return [list(islice(items, length)) for length in python_values(column.value_lengths())]
 
     names = [field.name for field in column.type]
-    rows = zip(*map(unpacked, column.flatten()), strict=True) if names else repeat((), len(column))
-    return list(map(dict, map(zip, repeat(names), rows)))
+    if not names:
+        return [{} for _ in range(len(column))]
+    return dicts_of(names, [unpacked(field) for field in column.flatten()])
 
 
 def has_inferred_type(column: pa.Array) -> bool:
