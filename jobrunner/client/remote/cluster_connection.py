@@ -38,6 +38,9 @@ T = TypeVar("T")
 _CLOSE_TIMEOUT_S = 2.0
 _WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
 
+# The least time that the leader gets to answer, so that a caller with a timeout of 0 can still see a finished job.
+_TIMEOUT_MIN_S = 2.0
+
 # Polling interval, since a signal delivered just before a wait does not interrupt it.
 _SIGNAL_POLL_S = 0.2
 
@@ -64,9 +67,10 @@ class ClusterConnection:
         """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
 
         Raises the error returned by the masters, or Unavailable or Unknown if none was reached within
-        `limits.connect_timeout_ms`, or within `timeout_s` if that is shorter. The long poll adds to either limit.
+        `limits.connect_timeout_ms`. `timeout_s` shortens that limit, to no less than two seconds.
         """
-        deadline_s = min(timeout_s, self._limits.connect_timeout_ms / 1000)
+        answer_s = max(timeout_s, _TIMEOUT_MIN_S)
+        deadline_s = min(answer_s, self._limits.connect_timeout_ms / 1000)
         return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
 
     def pages(self, request: msgspec.Struct, reply: type[Page]) -> Iterator[Page]:

@@ -74,10 +74,8 @@ _UNREACHABLE_VERSION = (1 << 63) - 1
 
 _SLOW_SETUP_S = 1.0
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
+_LATE_S = 1.0  # How long after that timeout the request is abandoned.
 _POLL_S = 0.2  # Polling interval of `watch`.
-
-# The time that the leader gets to answer when a timeout is about to expire, so that a timeout of 0 sees a finished job.
-_ANSWER_WAIT_MIN_S = 2.0
 
 # Longer records are truncated in error messages.
 _RECORD_BYTES_MAX = 200
@@ -173,7 +171,7 @@ class JobHandle(NoPublicConstructor):
         """Wait for the job to finish and return its result.
 
         Args:
-            timeout: Seconds to wait. None waits indefinitely.
+            timeout: Seconds to wait. None waits indefinitely. Without a leader, the wait may take three seconds more.
 
         Raises:
             TaskError: The job failed.
@@ -196,8 +194,8 @@ class JobHandle(NoPublicConstructor):
         while True:
             left_s = max(0.0, deadline - time.monotonic())
             wait_ms = round(min(_WAIT_MS, left_s * 1000))
-            request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
-            status = self._status_before(deadline, request, long_poll_ms=wait_ms)
+            answer = self._connection.run(self._long_poll(wait_ms, cleanup=cleanup))
+            status = answer or self._status_before(deadline)
             if status.state in ENDED and (status.cleaned_up or not cleanup):
                 _delete_sentinel_if_no_access(status, self._storage)
                 self._wait_for_output(status)
@@ -213,15 +211,14 @@ class JobHandle(NoPublicConstructor):
         Raises TimeoutError after `timeout` seconds.
         """
         deadline = _deadline(timeout)
-        request = WaitJob(self.id, _UNREACHABLE_VERSION, _WAIT_MS)
-        poll = partial(self._connection.request, request, JobStatus, long_poll_ms=_WAIT_MS)
-        long_poll = self._connection.spawn(poll())
+        long_poll = self._connection.spawn(self._long_poll(_WAIT_MS))
 
         last_version: object = None
         try:
             while True:
-                is_answered = long_poll.is_done
-                status = long_poll.result() if is_answered else self._status_before(deadline, GetJob(self.id))
+                has_poll_ended = long_poll.is_done
+                answer = long_poll.result() if has_poll_ended else None
+                status = answer or self._status_before(deadline)
                 version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
                 if version != last_version:
                     last_version = version
@@ -234,23 +231,31 @@ class JobHandle(NoPublicConstructor):
                 if time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
 
-                if is_answered:
-                    long_poll = self._connection.spawn(poll())
+                if has_poll_ended:
+                    long_poll = self._connection.spawn(self._long_poll(_WAIT_MS))
                 left_s = max(0.0, deadline - time.monotonic())
                 long_poll.wait(min(_POLL_S, left_s))
         finally:
             long_poll.cancel()
 
-    def _status_before(self, deadline: float, request: GetJob | WaitJob, *, long_poll_ms: int = 0) -> JobStatus:
-        """Send `request`. Raises TimeoutError if no leader has answered at the monotonic time `deadline`."""
-        left_s = deadline - time.monotonic() - long_poll_ms / 1000
-        timeout_s = max(left_s, _ANSWER_WAIT_MIN_S)
+    async def _long_poll(self, wait_ms: int, *, cleanup: bool = False) -> JobStatus | None:
+        """Return the status when the job has ended, or else after `wait_ms`. Return None if that answer is late.
+
+        A new leader starts the poll again, so a late answer does not mean that the cluster is unavailable.
+        """
+        request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
+        with contextlib.suppress(Unavailable):
+            return await self._connection.request(request, JobStatus, long_poll_ms=wait_ms, deadline_s=_LATE_S)
+        return None
+
+    def _status_before(self, deadline: float) -> JobStatus:
+        """Return the current status. Raises TimeoutError if no leader has answered at the monotonic time `deadline`."""
         try:
-            return self._connection.call(request, JobStatus, long_poll_ms=long_poll_ms, timeout_s=timeout_s)
+            return self._connection.call(GetJob(self.id), JobStatus, timeout_s=deadline - time.monotonic())
         except Unavailable as error:
             if time.monotonic() < deadline:
                 raise
-            raise TimeoutError(f"the state of job {self.id} is unknown: no leader has answered in time") from error
+            raise TimeoutError(f"the state of job {self.id} is unknown: {error}") from error
 
     def _wait_for_output(self, status: JobStatus) -> None:
         if status.state is JobState.COMMITTED and not self._has_waited_for_output:
