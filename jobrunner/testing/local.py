@@ -13,7 +13,7 @@ from jobrunner.client.remote.client import Client
 from jobrunner.client.remote.handle import ENDED, JobHandle
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
-from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.status import ClusterInfo, JobStatus
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
@@ -26,6 +26,8 @@ _LOGS_BYTES_MAX = 8_000
 
 _ELECTION_WAIT_S = 60
 _POLL_S = 0.05
+
+_ENDED_ADVICE = "wait for fewer tasks, give it more input, or let its later tasks wait"
 
 
 class LocalCluster:
@@ -152,16 +154,18 @@ class LocalCluster:
             TimeoutError: The tasks did not finish in time.
             Unavailable: No leader has answered for `limits.connect_timeout_ms`.
         """
-        for status in handle.watch(timeout):
-            stages = [each for each in status.stages if stage in (None, each.name)]
-            if not stages:
-                names = ", ".join(each.name for each in status.stages)
-                raise SpecError(f"the job has no stage {stage!r}; its stages are {names}")
-            if status.state in ENDED:
-                reason = status.error.message if status.error else "give it more input, or let its later tasks wait"
-                raise AssertionError(f"job {handle.id} has already ended ({status.state}): {reason}")
-            if sum(each.done for each in stages) >= count:
-                return
+        finished = 0
+        try:
+            for status in handle.watch(timeout):
+                finished = _finished_tasks(status, stage)
+                if status.state in ENDED:
+                    reason = status.error.message if status.error else _ENDED_ADVICE
+                    raise AssertionError(f"job {handle.id} has already ended ({status.state}): {reason}")
+                if finished >= count:
+                    return
+        except TimeoutError as error:
+            scope = f" of the stage {stage}" if stage else ""
+            raise TimeoutError(f"only {finished} of {count} tasks{scope} have finished in time: {error}") from None
 
     @property
     def _cluster(self) -> ClusterDir:
@@ -251,6 +255,14 @@ class LocalCluster:
         if number == signal.SIGKILL:
             wait_until(lambda: not daemon.alive, what=f"the exit of pid {daemon.pid}")
         return daemon.pid
+
+
+def _finished_tasks(status: JobStatus, stage: str | None) -> int:
+    stages = [each for each in status.stages if stage in (None, each.name)]
+    if not stages:
+        names = ", ".join(each.name for each in status.stages)
+        raise SpecError(f"the job has no stage {stage!r}; its stages are {names}")
+    return sum(each.done for each in stages)
 
 
 def _process_tree(daemon: Daemon) -> list[int]:
