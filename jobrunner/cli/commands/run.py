@@ -1,5 +1,6 @@
 """The `run`, `submit` and `wait` commands."""
 
+import math
 import os
 import sys
 from collections.abc import Iterator
@@ -147,10 +148,13 @@ def wait(
     Example:
       jobrunner wait j-06f0 --timeout 600 && jobrunner verify counts
     """
+    from jobrunner.client.remote.client import resolve_job
+
     if timeout is not None and timeout < 0:
         raise SpecError(f"--timeout must be at least 0 seconds, not {timeout:g}")
     with open_client(where) as client:
-        handle = client.job(client.find_job(job))
+        job_id = resolve_job(client, job, timeout_s=math.inf if timeout is None else timeout)
+        handle = client.job(job_id)
         options = where.arguments().strip()
         with make_display() as display:
             outcome = follow_on_cluster(handle, display.show, cluster_options=options, timeout_s=timeout)

@@ -1,5 +1,6 @@
 """The blocking client for a running cluster."""
 
+import math
 import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -179,10 +180,7 @@ class Client:
         Only a prefix requires a request to the masters; see `jobs` for `stale`. Raises SpecError if `text` is malformed
         or ambiguous, and UnknownJob if no job matches the prefix.
         """
-        if not is_job_prefix(text):
-            return self.job(text).id
-        matches = self._connection.call(FindJobs(text.lower(), stale), JobMatches)
-        return single_matching_job(text, matches.jobs, matches.count)
+        return resolve_job(self, text, stale=stale)
 
     def jobs(
         self,
@@ -382,6 +380,15 @@ def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
     if not addresses:
         raise SpecError(f"a cluster address must have the form host:port,host:port,..., not {text!r}")
     return addresses
+
+
+def resolve_job(client: Client, text: str, *, stale: bool = False, timeout_s: float = math.inf) -> JobId:
+    """Resolve `text` as `Client.find_job` does. Raises Unavailable if no master has answered after `timeout_s`."""
+    if not is_job_prefix(text):
+        return client.job(text).id
+    request = FindJobs(text.lower(), stale)
+    matches = remote_cluster(client).connection.call(request, JobMatches, timeout_s=timeout_s)
+    return single_matching_job(text, matches.jobs, matches.count)
 
 
 def single_matching_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:

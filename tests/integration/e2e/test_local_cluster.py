@@ -5,14 +5,19 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import psutil
 import pytest
 from msgspec.structs import replace
 
 import jobrunner as jr
+from jobrunner.protocol.client import WaitJob
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.support.errors import Unknown
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, make_text
+from tests.support.clusters.operator_commands import jobrunner
 from tests.support.jobs.crash_jobs import slow_reduce
 
 
@@ -30,7 +35,7 @@ def test_wait_for_tasks_returns_only_in_the_middle_of_a_job(cluster: LocalCluste
     cluster.wait_for_tasks(handle, 3)
     assert [stage.done for stage in handle.status().stages] == [3, 0]
     cluster.wait_for_tasks(handle, 3, timeout=math.inf)
-    with pytest.raises(TimeoutError):
+    with pytest.raises(TimeoutError, match="0 of 1 tasks of the stage reduce"):
         cluster.wait_for_tasks(handle, 1, stage="reduce", timeout=0.1)
     with pytest.raises(jr.SpecError, match="its stages are map, reduce"):
         cluster.wait_for_tasks(handle, 1, stage="sort")
@@ -46,6 +51,25 @@ def test_datasets_run_on_it(cluster: LocalCluster, tmp_path: Path) -> None:
     assert cluster.client.job(result.id).status().state == "committed"
     with jr.configure(cluster=cluster):
         assert jr.read_json(tmp_path / "out").materialize().collect() == [{"n": 1}]
+
+
+def test_waits_outlast_an_abandoned_long_poll(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An election restarts a long poll, whose deadline then passes although the new leader is healthy."""
+    call = MasterClient.call
+
+    async def abandon_polls(client: MasterClient, message: msgspec.Struct, **limits: float) -> msgspec.Struct:
+        if isinstance(message, WaitJob):
+            await asyncio.sleep(0.05)
+            raise Unknown("the deadline has passed")
+        return await call(client, message, **limits)
+
+    monkeypatch.setattr(MasterClient, "call", abandon_polls)
+    job = jr.from_items([{"n": 1}]).to_job("jsonl")
+    assert cluster.client.submit(job, output=tmp_path / "a").wait().status.state == "committed"
+    *_, last = cluster.client.submit(job, output=tmp_path / "b").watch()
+    assert last.state == "committed"
 
 
 def test_leader_waits_through_an_election(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,10 +113,11 @@ def test_waits_end_without_a_leader(tmp_path: Path) -> None:
         handle = cluster.client.submit(jr.from_items([{"n": 1}]).to_job("jsonl"), output=tmp_path / "out")
         cluster.kill_leader()
 
-        with pytest.raises(TimeoutError, match="no leader"):
+        with pytest.raises(TimeoutError, match="no master"):
             cluster.wait_for_tasks(handle, 1, timeout=0.1)
-        with pytest.raises(TimeoutError, match="no leader"):
+        with pytest.raises(TimeoutError, match="no master"):
             handle.wait(timeout=0.1)
+        assert "no master" in jobrunner(cluster.directory, "wait", handle.id[:6], "--timeout", "0.1", status=3)
 
         # Longer waits still notice that the cluster is gone.
         impatient = jr.AsyncClient.from_dir(cluster.directory, settings={"limits.connect_timeout_ms": 100})
