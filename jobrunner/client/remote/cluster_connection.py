@@ -61,17 +61,15 @@ class ClusterConnection:
         self._has_responded = False
         self._closed = False
 
-    def call(
-        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, timeout_s: float = math.inf
-    ) -> Reply:
-        """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
+    def call(self, message: msgspec.Struct, reply: type[Reply], *, timeout_s: float = math.inf) -> Reply:
+        """Send `message` and return the response.
 
         Raises the error returned by the masters, or Unavailable or Unknown if none was reached within
         `limits.connect_timeout_ms`. `timeout_s` shortens that limit, to no less than two seconds.
         """
         answer_s = max(timeout_s, _TIMEOUT_MIN_S)
         deadline_s = min(answer_s, self._limits.connect_timeout_ms / 1000)
-        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
+        return self.run(self.request(message, reply, deadline_s=deadline_s))
 
     def pages(self, request: msgspec.Struct, reply: type[Page]) -> Iterator[Page]:
         """Yield all pages of a listing, passing the `next` of each page as the `after` of the following request."""
@@ -176,7 +174,10 @@ class ClusterConnection:
     async def request(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
-        """Send a request as `call` does, from the loop's thread. `deadline_s` replaces its time limit."""
+        """Send a request as `call` does, from the loop's thread. `deadline_s` replaces its time limit.
+
+        The masters may delay the response by up to `long_poll_ms`, which extends that limit.
+        """
         client = self._master_client()
         if deadline_s is None:
             deadline_s = self._limits.connect_timeout_ms / 1000
