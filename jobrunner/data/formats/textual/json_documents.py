@@ -1,14 +1,18 @@
-"""JSON files that are not JSON Lines: one array of values, or a sequence of indented objects.
+"""JSON files that are not JSON Lines: one array of values, indented objects, or objects without newlines.
 
-`DocumentLines` turns such a file into JSON Lines as it is read, by overwriting punctuation. Every byte keeps its
+`DocumentLines` turns the first two into JSON Lines as it is read, by overwriting punctuation. Every byte keeps its
 offset, so positions, bad records and the limit on the length of a line work as for any other file.
 
     [{"a": 1,⏎ "b": 2},{"a": 3}]   ──►   ⏎{"a": 1,  "b": 2}⏎{"a": 3}⏎
+
+Between concatenated objects there is no byte to overwrite. They stay in one line, in which `object_starts` finds them.
 """
 
 from __future__ import annotations
 
+import json
 import re
+from contextlib import suppress
 from typing import BinaryIO
 
 from jobrunner.data.formats.lazy_imports import np
@@ -20,6 +24,35 @@ _ARRAY_OF_OBJECTS = re.compile(rb"\s*+\[\s*+[{\]]")
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _JSON_NAME = re.compile(r"\.json(\.\w+)?$", re.IGNORECASE)
 _LINES_NAME = re.compile(r"\.(jsonl|ndjson)(\.\w+)?$", re.IGNORECASE)
+_SPACE = re.compile(r"[ \t\r]*")
+_NEXT_OBJECT = re.compile(rb'\}[ \t\r]*+\{\s*+"[^"]*+"\s*+:')
+_DECODER = json.JSONDecoder(strict=False, parse_int=len)  # It only finds where values end.
+
+# A line without a match has no concatenated objects.
+ADJACENT_BRACES = re.compile(rb"\}[ \t\r]*+\{")
+
+
+def object_starts(line: bytes) -> list[int]:
+    """Return the offsets of the complete objects at the start of a line, and then the offset of the line's rest."""
+    # Latin-1 keeps the offsets, and JSON's punctuation is ASCII.
+    text = line.decode("latin-1")
+    starts = [len(text) - len(text.lstrip(" \t\r"))]
+    with suppress(ValueError, RecursionError):
+        while text.startswith("{", starts[-1]):
+            _, end = _DECODER.raw_decode(text, starts[-1])
+            space = _SPACE.match(text, end)
+            assert space is not None
+            starts.append(space.end())
+    return starts
+
+
+def may_hide_objects(line: bytes, *, rest_start: int, is_whole_file: bool) -> bool:
+    """Return whether complete objects may follow the malformed text at `rest_start`, in the same line."""
+    rest = line[rest_start:].rstrip()
+    follows_object = bool(line[:rest_start].strip())
+    if follows_object or (is_whole_file and rest.startswith(b"{") and rest.endswith(b"}")):
+        return b"{" in rest[1:]
+    return bool(_NEXT_OBJECT.search(rest))
 
 
 def is_document(head: bytes, name: str) -> bool:

@@ -1,7 +1,7 @@
 """JSON Lines: Python values or lossless record batches on input, and one object per row or pair on output.
 
 Each value is one line, so any byte range can be read independently. Blank lines are skipped. Invalid JSON raises
-BadInput. `json_documents.py` turns an array or indented objects into such lines.
+BadInput. `json_documents.py` turns an array or indented objects into such lines. A line may also hold several objects.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from itertools import chain, islice, repeat
+from itertools import chain, islice, pairwise, repeat
 from typing import Any, BinaryIO, TypedDict, TypeVar, cast
 
 import msgspec
@@ -60,7 +60,13 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
-from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
+from jobrunner.data.formats.textual.json_documents import (
+    ADJACENT_BRACES,
+    DocumentLines,
+    is_document,
+    may_hide_objects,
+    object_starts,
+)
 from jobrunner.data.formats.textual.lines import (
     BLOCK_BYTES,
     BatchReader,
@@ -73,7 +79,7 @@ from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.storage.filesystem import read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
-from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
 from jobrunner.support.spec.plan_values import InputFile
@@ -95,7 +101,7 @@ class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
 
 
 class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
-    """One JSON value per line. On input, a file may also hold one array of values, or indented objects.
+    """One JSON value per line. On input, a file may also hold one array of values, or indented or concatenated objects.
 
     Args:
         types: For input, a pyarrow type or its alias for some fields. If all `columns` have a type, they are a schema.
@@ -279,9 +285,40 @@ class JsonReader(LineReader):
         return super()._split_block(data)
 
     def _record_starts(self) -> list[int]:
-        blank = _BLANK.encode()
-        lines = zip(super()._record_starts(), self._data.split(b"\n"), strict=True)
-        return [start for start, text in lines if text.strip(blank)] or [0]
+        blank = _BLANK.encode() + b"\n"
+        spans = pairwise([0, *self._record_ends(self._data)])
+        return [start for start, end in spans if self._data[start:end].strip(blank)] or [0]
+
+    def _record_ends(self, data: bytes) -> list[int]:
+        return sorted([*super()._record_ends(data), *self._cuts_within_lines(data)])
+
+    def _take_records(self, unfinished_line: list[bytes]) -> bytes:
+        if not ADJACENT_BRACES.search(unfinished_line[-1]):
+            return b""
+
+        # The last complete object stays, to show that the rest is not a line of its own.
+        data = b"".join(unfinished_line)
+        end = max(object_starts(data)[1:-1], default=0)
+        unfinished_line[:] = [data[end:]]
+        return data[:end]
+
+    def _cuts_within_lines(self, data: bytes) -> Iterator[int]:
+        """Yield the offsets of the records that follow an object in their line. Raises BadInput."""
+        is_whole_file = self._offset == self._text.start_offset and b"\n" not in data
+        if not is_whole_file and not ADJACENT_BRACES.search(data):
+            return
+
+        line_start = 0
+        for line in data.split(b"\n"):
+            if is_whole_file or ADJACENT_BRACES.search(line):
+                starts = object_starts(line)
+                if may_hide_objects(line, rest_start=starts[-1], is_whole_file=is_whole_file):
+                    offset = self._offset + line_start + starts[-1]
+                    reason = "it cannot be skipped, because no newline separates it from the next one; repair the file"
+                    message = f"{self.url}: the JSON object at byte {offset} is malformed; {reason}"
+                    raise BadInput(message, url=self.url, offset=offset)
+                yield from (line_start + start for start in starts[1:] if start < len(line))
+            line_start += len(line) + 1
 
     def _open(self) -> tuple[BinaryIO, int, int, int]:
         file, size, start, end = super()._open()
@@ -412,7 +449,9 @@ class JsonReader(LineReader):
         if self._text.encoding == "utf-8" and "".join(columns).isascii():
             with suppress(msgspec.DecodeError, RecursionError):
                 return _decode_lines(data, _decoder(columns or None, parse_float))
-        lines = [line for line in self._lines(data) if line.strip(_BLANK)]
+        spans = pairwise([0, *self._cuts_within_lines(data), len(data)])
+        separated = b"\n".join(data[start:end] for start, end in spans)
+        lines = [line for line in self._lines(separated) if line.strip(_BLANK)]
         values = [self._decode_line(index, line, parse_float) for index, line in enumerate(lines)]
         if not columns:
             return values
@@ -472,10 +511,10 @@ def _struct_decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
 
 
 def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
-    """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
+    """Decode the values in a block of lines. Raises msgspec.DecodeError, RecursionError.
 
-    msgspec's `decode_lines` is fast, but also accepts values that span or share lines. It is used only if every line
-    break lies between "}" and "{", which is impossible inside a value, and if there are as many values as lines.
+    msgspec's `decode_lines` is fast, but also accepts values that span lines. It is used only if every line
+    break lies between "}" and "{", which is impossible inside a value, and if only objects share a line.
     """
     codes = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(codes[:-1] == ord("\n"))
@@ -483,7 +522,7 @@ def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
     last_bytes = ends - 1 - (codes[ends - 1] == ord("\r"))
     if data.startswith(b"{") and (codes[last_bytes] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
         values = decoder.decode_lines(data)
-        if len(values) == len(ends) + 1:
+        if len(values) == len(ends) + 1 or len(set(map(type, values))) == 1:
             return values
     blank = _BLANK.encode()
     return [decoder.decode(line) for line in data.split(b"\n") if line.strip(blank)]

@@ -324,6 +324,9 @@ class LineReader(RecordReader):
             if lines_end == 0 and block:
                 pending.append(block)
                 pending_bytes += len(block)
+                if records := self._take_records(pending):
+                    pending_bytes -= len(records)
+                    yield records
                 block = b""
                 continue
 
@@ -339,6 +342,10 @@ class LineReader(RecordReader):
             if not block or position - pending_bytes >= end:
                 return
             block = b""
+
+    def _take_records(self, unfinished_line: list[bytes]) -> bytes:
+        """Remove and return the leading records of a long line, given in blocks, if a line can hold several."""
+        return b""
 
     def _cut_at_bounds(self, data: bytes, offset: int) -> Iterator[bytes]:
         """Split the block at file offset `offset` into the lines before, inside and after this reader's range."""

@@ -5,6 +5,7 @@ import io
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -156,3 +157,36 @@ def test_array_in_utf_16_has_one_record_for_each_item(tmp_path: Path) -> None:
 def test_declared_number_type_applies_inside_objects(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", '{"a": {"b": 2.0}}\n')
     assert repr(read_file(JsonLines(types={"a": "int64"}), path)) == "[{'a': {'b': 2}}]"
+
+
+@pytest.mark.parametrize("name", ["a", "a.gz"])
+@pytest.mark.parametrize("indent", [None, 1])
+@pytest.mark.parametrize("separators", [[""], [" "], ["\n", "", "", "\r\n"]])
+def test_concatenated_objects(tmp_path: Path, name: str, indent: int | None, separators: list[str]) -> None:
+    rows = [*ROWS, {"a": '}{"a": 1}'}, {"a": float("inf")}] * 2
+    texts = (json.dumps(row, indent=indent, ensure_ascii=False) for row in rows)
+    path = write(tmp_path / name, "".join(map(str.__add__, texts, cycle(separators))))
+    assert read_file(JsonLines(), path, split_bytes=7) == rows
+
+
+def test_concatenated_objects_may_exceed_the_limit_of_a_line(tmp_path: Path) -> None:
+    rows = [{"n": number, "a": "}{" * 500} for number in range(5_000)]
+    path = write(tmp_path / "a", "".join(map(json.dumps, rows)))
+    assert read_file(JsonLines(), path, line_bytes_max=2 << 20, split_bytes=1_500_000) == rows
+
+
+def test_concatenated_objects_are_skipped_one_by_one(tmp_path: Path) -> None:
+    path = write(tmp_path / "a", '{"n":1}{"n":"x"}{"n":3}{"n\n{"n":4,"a":"}{\n{"n":5}')
+    skipped: dict[int, str] = {}
+    format = JsonLines(types={"n": "int64"})
+    rows = read_file(format, path, skip_record=lambda position, text, _: skipped.update({position.offset: text}))
+    assert rows == [{"n": 1}, {"n": 3}, {"n": 5}]
+    assert skipped == {7: '{"n":"x"}', 23: '{"n', 27: '{"n":4,"a":"}{'}
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 1), (0, 1), (0, 2), (2, 2)])
+@pytest.mark.parametrize("malformed", ['{"n":', '{"n', '{"n":x}', '{"n":[1,', '{"n":1}}'])
+def test_malformed_object_takes_no_other_with_it(tmp_path: Path, malformed: str, before: int, after: int) -> None:
+    path = write(tmp_path / "a", '{"n":1}' * before + malformed + '{"n":2}' * after)
+    with pytest.raises(BadInput, match="cannot be skipped"):
+        read_file(JsonLines(), path, skip_record=lambda *_: None)
