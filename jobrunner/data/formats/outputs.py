@@ -531,7 +531,7 @@ def _writing(
     codec = compression_of(plan.extension.removeprefix(plan.format.extension))
     compressor = None
     if codec:
-        compressor = compression.CompressingWriter(file, codec)
+        compressor = compression.compressing_writer(file, codec)
 
     sink = _ErrorRecordingSink(cast(BinaryIO, compressor or file))
     try:

@@ -1,7 +1,8 @@
 """Streaming compression and decompression.
 
 A compressed file is read from its start. Output consists of independently compressed members of about 1 MiB, which
-standard tools read as one file. It is deterministic. Offsets in error messages refer to the decompressed data.
+standard tools read as one file. Zstandard output is a single frame instead, because Daft reads only the first one.
+Output is deterministic. Offsets in error messages refer to the decompressed data.
 
 Hadoop writes `.lz4` and `.snappy` files in its own block format, which has no magic number:
 
@@ -157,8 +158,37 @@ _COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
-class CompressingWriter:
-    """A writer that compresses into `file`. Close the writer before the file."""
+class _UnclosedBuffer(io.BytesIO):
+    def close(self) -> None:
+        """Keep the bytes that Arrow writes just before it closes its sink."""
+
+
+class _ZstdWriter:
+    """A writer of one Zstandard frame. Arrow writes to a buffer, so that an abandoned writer never touches `file`."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._buffer = _UnclosedBuffer()
+        self._stream = pa.CompressedOutputStream(pa.PythonFile(self._buffer, "w"), "zstd")
+
+    def write(self, data: bytes | bytearray | memoryview) -> int:
+        self._stream.write(data)
+        if self._buffer.tell() >= MEMBER_BYTES:
+            self._drain()
+        return len(data)
+
+    def close(self) -> None:
+        self._stream.close()
+        self._drain()
+
+    def _drain(self) -> None:
+        self._file.write(self._buffer.getvalue())
+        self._buffer.seek(0)
+        self._buffer.truncate()
+
+
+class _MemberWriter:
+    """A writer of independently compressed members."""
 
     def __init__(self, file: BinaryIO, kind: str) -> None:
         self._file = file
@@ -184,6 +214,11 @@ class CompressingWriter:
         if data or not self._has_member:
             self._file.write(self._compress(data))
             self._has_member = True
+
+
+def compressing_writer(file: BinaryIO, kind: str) -> _ZstdWriter | _MemberWriter:
+    """Return a writer that compresses into `file`. Close the writer before the file."""
+    return _ZstdWriter(file) if kind == "zstd" else _MemberWriter(file, kind)
 
 
 def _hadoop_blocks(file: BinaryIO, decompress: Callable[[bytes, int], bytes]) -> Iterator[bytes]:

@@ -5,6 +5,7 @@ import gzip
 import io
 import itertools
 import lzma
+import random
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -114,3 +115,14 @@ def test_truncated_stream_never_seems_to_end() -> None:
     for _ in range(2):
         with pytest.raises(BadCompression):
             stream.read()
+
+
+def test_zstd_output_is_one_frame() -> None:
+    file = io.BytesIO()
+    writer = compression.compressing_writer(file, "zstd")
+    block = random.Random(1).randbytes(3 * compression.MEMBER_BYTES)
+    writer.write(block)
+    writer.write(block)
+    writer.close()
+    assert file.getvalue().count(b"\x28\xb5\x2f\xfd") == 1
+    assert b"".join(decompressed_blocks([file.getvalue()], "a.zst")) == block * 2
