@@ -5,6 +5,7 @@
 would slow down the start of every process that does not inherit them through a fork.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -250,6 +251,13 @@ class NoPythonValue(ValueError):
     """A value has no Python equivalent, such as a nanosecond timestamp or a date after the year 9999."""
 
 
+def describe_cast_error(error: Exception) -> str:
+    """Return Arrow's message, with advice if it is about times that are finer than a microsecond."""
+    if re.search(r"from \w+\[ns.* to \w+\[us.* would lose data", str(error)):
+        return f'{error}; to truncate such times, read their files with nanoseconds="drop"'
+    return str(error)
+
+
 def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """Convert a column to Python values. Raises NoPythonValue.
 
@@ -265,7 +273,7 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     except UnicodeDecodeError:
         values = list(map(_with_surrogates, microsecond_column))
     except (pa.ArrowInvalid, OverflowError, ValueError) as error:
-        raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
+        raise NoPythonValue(f"{column.type}: Python has no type for a value: {describe_cast_error(error)}") from error
 
     if data_type.num_fields and contains_type(data_type, is_tensor):
         values = [with_typed_lists(value, data_type, is_tensor) for value in values]

@@ -10,7 +10,15 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import array_of, batch_of, cast_bytes, number_column, numbers_of, validity
+from jobrunner.data.columns.arrow import (
+    array_of,
+    batch_of,
+    cast_bytes,
+    describe_cast_error,
+    number_column,
+    numbers_of,
+    validity,
+)
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     LOST_CATEGORY_ORDER,
@@ -79,7 +87,7 @@ def conform(
             return _conform_nested(column, target, path, is_stored=is_stored, prunes=prunes)
         return _conform_scalars(column, target, path, is_stored=is_stored)
     except pa.ArrowException as error:
-        raise field_error(path, f"a value does not fit the type {target}: {error}") from error
+        raise field_error(path, f"a value does not fit the type {target}: {describe_cast_error(error)}") from error
 
 
 def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:

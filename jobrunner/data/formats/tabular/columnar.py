@@ -315,7 +315,7 @@ class ColumnarReader(RecordReader):
             if error.fields["is_duplicate"]:
                 advice = "rename one, omit both with columns=, or read them by position in a @batch function"
             else:
-                advice = TIME_ADVICE
+                advice = "columns= can omit the column"
             raise self._error(f"{error}; {advice}") from error
 
     def _drop_nanoseconds(self, batch: pa.RecordBatch) -> pa.RecordBatch:
