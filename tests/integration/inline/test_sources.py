@@ -262,6 +262,28 @@ def test_fastparquet_durations():
     assert table_of(scan_of("a.parquet")).to_pylist() == [{"x": timedelta(hours=2)}]
 
 
+@pytest.mark.parametrize(
+    ("writer", "rows_read"),
+    [("@dsnp/parquetjs", 1), ("", 1), ("parquet-mr-trino", 0), ("ClickHouse version 26", 0), ("datafusion version", 0)],
+)
+def test_only_statistics_of_known_writers_are_used(writer, rows_read):
+    file = io.BytesIO()
+    pq.write_table(pa.table({"x": [1]}), file)
+    own_name = pq.read_metadata(file).created_by.encode()
+    Path("a.parquet").write_bytes(file.getvalue().replace(own_name, writer.encode().ljust(len(own_name))))
+    for condition in (c("x") == 2, c("x").is_null()):
+        assert len(table_of(scan_of("a.parquet"), filters=[condition])) == rows_read
+
+
+@pytest.mark.parametrize("action", ["collect", "write_delta", "write_json"])
+def test_error_about_nanoseconds_names_the_option(action):
+    pq.write_table(pa.table({"at": pa.array([1], pa.timestamp("ns", "UTC"))}), "a.parquet")
+    arguments = [] if action == "collect" else ["out"]
+    with pytest.raises(jr.JobrunnerError, match='nanoseconds="drop"'):
+        getattr(jr.read_parquet("a.parquet"), action)(*arguments, inline=True)
+    getattr(jr.read_parquet("a.parquet", nanoseconds="drop"), action)(*arguments, inline=True)
+
+
 def test_fastparquet_categories_are_not_pruned():
     metadata = {"pandas": json.dumps({"columns": [{"name": "x", "pandas_type": "categorical"}]})}
     file = io.BytesIO()

@@ -47,6 +47,13 @@ _TRUSTED_WRITERS = re.compile(
     r"parquet-mr version (1\.[1-9]\d|[2-9])|parquet-cpp-arrow version ([4-9]|[1-9]\d)|DuckDB version v[1-9]"
     r"|parquet-rs version ([4-9]\d|[1-9]\d\d)|delta-rs|Polars"
 )
+# The writers whose null counts and bounds of signed integers, which include dates and times, are reliable. The
+# statistics of any other writer are ignored: parquetjs, for one, may compare integers as text.
+_KNOWN_WRITERS = re.compile(
+    r"parquet-(mr|java|cpp|rs|go)\b|github\.com/(parquet-go|segmentio)/parquet-go|DuckDB|delta-rs|Polars|datafusion"
+    r"|Arrow2|ClickHouse|impala|cudf|fastparquet|hyparquet|Parquet\.Net",
+    re.IGNORECASE,
+)
 
 
 class Footer:
@@ -131,12 +138,12 @@ def _value_ranges(
     name: str,
     data_type: pa.DataType,
 ) -> list[ValueRange]:
+    writer = source.metadata.created_by or ""
     # A nested column has statistics only for its leaves.
-    if (name,) not in paths:
+    if (name,) not in paths or not _KNOWN_WRITERS.match(writer):
         return [UNKNOWN] * len(groups)
     leaf = paths.index((name,))
     convert = None
-    writer = source.metadata.created_by or ""
     # fastparquet records the first and last category as bounds, even if the categories are unsorted.
     is_misordered = writer.startswith("fastparquet") and name in pandas_columns(source, "categorical")
     # Dates that are converted from Java's legacy calendar differ from the stored bounds.
