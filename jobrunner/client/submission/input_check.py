@@ -201,6 +201,11 @@ _LOG_FILES = {
 # Besides key=value, this matches Paimon's buckets, Iceberg's hashes, and jobrunner's per-job directories in a table.
 _PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
 _JOBRUNNER_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
+_BEAM_TEMPORARY = re.compile(r"beam-temp-.*-[0-9a-f]{32}")
+_SHARD = re.compile(r"(?P<prefix>.*)-\d{5}-of-(?P<count>\d{5})(?P<suffix>.*)")
+_PARTIAL_COPY = re.compile(r"\.(_COPYING_|[0-9a-f]{8}\.partial)$")  # Of Hadoop and rclone.
+# The AWS CLI appends eight hexadecimal digits. Decimal digits that start like a date are far more likely to be one.
+_POSSIBLE_COPY = re.compile(r"\.(partial|(?!(19|20)\d{6})[0-9a-fA-F]{8})$")
 
 
 class _Finding(msgspec.Struct, frozen=True):
@@ -491,10 +496,31 @@ def _check_unfinished(directory: InputDirectory, names: Sequence[str], markers: 
             yield finding(f"{min(started)} and no _committed file for it", is_certain=True)
     if "jobrunner" in markers and "success" not in markers and not all(map(is_hidden, names)):
         yield finding(f"{ROOT} and no {SUCCESS}", is_certain=True, fix="finish it with `jobrunner recover`")
-    if directory.pattern:
-        copies = [name for name in names if name.endswith("._COPYING_")]
-        if copies:
-            yield finding(min(copies), is_certain=bool(fnmatch.filter(copies, directory.pattern)))
+
+    # A pattern such as */*.json reaches into Beam's directory without selecting it.
+    if directory.has_input and _BEAM_TEMPORARY.fullmatch(os.path.basename(directory.url)):
+        yield finding("the name of Beam's temporary directory", is_certain=True, fix="delete it")
+
+    selected = directory.named or fnmatch.filter(names, directory.pattern)
+    visible = [name for name in selected if not is_hidden(name)]
+    if copy := min(filter(_PARTIAL_COPY.search, visible), default=None):
+        yield finding(copy, is_certain=True, fix="delete that file")
+    elif directory.pattern and (copy := min(filter(_PARTIAL_COPY.search, names), default=None)):
+        yield finding(copy, is_certain=False, fix="delete that file")
+    if copy := min(filter(_POSSIBLE_COPY.search, visible), default=None):
+        yield finding(copy, is_certain=False, fix="delete that file if a transfer has left it")
+    yield from _check_shards(directory, visible)
+
+
+def _check_shards(directory: InputDirectory, names: Sequence[str]) -> Iterator[_Finding]:
+    """Yield evidence that shards such as out-00000-of-00003 are from several runs. Beam never deletes older ones."""
+    first_shards = dict[tuple[str, str], re.Match[str]]()
+    for shard in filter(None, map(_SHARD.fullmatch, sorted(name for name in names if "-of-" in name))):
+        first = first_shards.setdefault((shard["prefix"], shard["suffix"]), shard)
+        if first["count"] != shard["count"]:
+            problem = f"has the shards of two runs, such as {first[0]} and {shard[0]}"
+            yield _Finding(f"{shown_url(directory.url)} {problem}: delete those of the earlier run")
+            return
 
 
 def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile]) -> Iterator[str]:

@@ -72,6 +72,10 @@ def test_invalid_directory_is_rejected_for_any_input_form(root: str, names: list
         (["t/base_0000002/a", "t/delta_0000001_0000001_0000/a"], "t", "Hive"),
         (["t/_started_12", "t/_committed_11", "t/_started_11", "t/a"], "t", "_started_12"),
         (["t/a", "t/b._COPYING_"], "t", "b._COPYING_"),
+        (["t/a", "t/b.csv.e59a02d0.partial"], "t", "e59a02d0.partial"),
+        (["t/a", f"t/beam-temp-out-{0:032}/b"], "t", "beam-temp-out"),
+        ([f"t/beam-temp-out-{0:032}/b.json"], "**/*.json", "beam-temp-out"),
+        (["t/a-00000-of-00001.json", "t/a-00000-of-00002.json"], "t/*.json", "shards of two runs"),
         (["t/_jobrunner/LOCK", "t/part-00000.txt"], "t", "jobrunner recover"),
         (["t/day=1/a", "t/day=2/_temporary/0/b"], "t", "day=2 is unfinished"),
     ],
@@ -90,6 +94,9 @@ def test_error_names_unsupported_layout(root: str, names: list[str], way: str, w
         ([*DELTA, "u/a.csv"], "**/*.csv", ["u/a.csv"]),
         ([*SPARK, "t/done/a"], "t/done", ["t/done/a"]),
         (["t/data/a", "t/metadata/a.metadata.json"], "t/data", ["t/data/a"]),
+        (["t/log.20270103"], "t", ["t/log.20270103"]),
+        (["t/a-00000-of-00001", "t/b-00000-of-00002"], "t", ["t/a-00000-of-00001", "t/b-00000-of-00002"]),
+        (["t/a.json", f"t/beam-temp-out-{0:032}/b.json"], "t/*.json", ["t/a.json"]),
         (["t/ducklake-export.parquet"], "t", ["t/ducklake-export.parquet"]),
         (["t/metadata", "t/snapshot/a"], "t", ["t/metadata", "t/snapshot/a"]),
         (["t/_SUCCESS", "t/_started_1", "t/_committed_1", "t/a"], "t", ["t/a"]),
@@ -114,6 +121,12 @@ def test_suspicious_directory_is_read_with_warning(
 ) -> None:
     make(root, "t/a", *names)
     assert read(root, way) == ["t/a"] and "may be unfinished" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["a.csv.1ac6B26B", "a.csv.73920184", "a.partial"])
+def test_possible_leftover_is_read_with_warning(root: str, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    make(root, f"t/{name}")
+    assert read(root, "t") == [f"t/{name}"] and name in caplog.text
 
 
 def test_setting_downgrades_error_to_warning(root: str, caplog: pytest.LogCaptureFixture) -> None:
