@@ -401,8 +401,14 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
     if not denials or (needed.fetches and job.exclusions.cut_off):
         advice = "open the workers' ports to each other (`jobrunner worker --port`)"
         return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
-    last_worker, _ = denials[-1]
+    last_worker, last_denial = denials[-1]
     attempt = last_worker.attempt
+    if all(denial.kind == DenialKind.CHANGED for _, denial in denials) and not _may_recover(state, job, needed):
+        observer = _describe_workers([last_worker.session])
+        change = f"{_url_of(job, last_denial.path)} has changed: {last_denial.reason}"
+        message = f"{observer} found that {change}; inputs must not change while the job runs"
+        return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
+
     paths = {denial.path for _, denial in denials}
     is_changed_or_missing = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
     is_one_confirmed_path = len(paths) == 1 and _confirmed_paths(job) >> min(paths) & 1

@@ -238,6 +238,14 @@ def test_input_changed_on_every_worker_fails_job_immediately() -> None:
     assert error is not None and error.kind == "input_changed" and "/b" in error.message and cluster.now < 10
 
 
+def test_input_that_changes_before_the_first_task_does_not_blame_storage() -> None:
+    cluster = Hosts(1)
+    cluster.lacks, cluster.kind = {0: ["/b"]}, DenialKind.CHANGED
+    cluster.begin()
+    error = cluster.to_end().error
+    assert error is not None and error.kind == "input_changed" and "access" not in error.message
+
+
 def test_job_continues_when_storage_recovers() -> None:
     cluster = Hosts(1)
     cluster.begin()
