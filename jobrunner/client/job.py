@@ -130,7 +130,7 @@ class Input:
         format: Input format, as for the `input_format` of Job.
         map: Map function for these files. Defaults to the job's.
         incremental: Read only the files, or a table's rows, that no earlier job has loaded into the output table.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
         on_error: What happens to a record that cannot be parsed: "fail", "skip" or "keep", as in `read_text`.
 
     Raises:
@@ -150,7 +150,7 @@ class Input:
         if not isinstance(self.incremental, bool):
             raise _argument_error("incremental", self.incremental, "True or False")
         if self.on_changed not in get_args(OnChanged):
-            raise _argument_error("on_changed", self.on_changed, "'fail' or 'skip'")
+            raise _argument_error("on_changed", self.on_changed, "'fail', 'skip' or 'load'")
         check_constructor(self.map, "map")
         if self.on_changed != "fail" and not self.incremental:
             raise SpecError("on_changed= needs incremental=True")

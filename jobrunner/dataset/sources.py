@@ -56,7 +56,7 @@ def read(
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -86,7 +86,7 @@ def read_text(
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -142,7 +142,7 @@ def read_csv(
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -195,7 +195,7 @@ def read_json(
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -231,7 +231,7 @@ def read_parquet(
         nanoseconds: "fail" refuses to pass nanoseconds to a function of rows, since Python's times cannot hold them.
             "drop" truncates them to microseconds.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -377,7 +377,7 @@ def read_files(urls: Urls, *, incremental: bool = False, on_changed: OnChanged =
     Args:
         urls: A file, directory, glob or URL, or a list of them.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
-        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.

@@ -242,10 +242,10 @@ class DataOptions(LoadOptions, total=False):
         Option(_FLAG, "Read only the files or table rows that no earlier job has loaded into the output table.", False),
     ]
     on_changed: Annotated[
-        Literal["fail", "skip"] | None,
+        Literal["fail", "skip", "load"] | None,
         Option(
-            choice("fail", "skip"),
-            "Whether a change to a loaded file, or a deletion from a source table, fails the job or is skipped.",
+            choice("fail", "skip", "load"),
+            "Whether input that has changed since it was loaded fails the job, is skipped, or is loaded as new files.",
             shown_default="fail",
         ),
     ]

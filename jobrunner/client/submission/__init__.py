@@ -8,6 +8,7 @@ output_choice, output_check   choose the committer and apply the rules of loads;
 resuming, shuffle_choice      find the work of earlier runs; choose the reducers
 pipes, trial                  input that can be read only once; the option `limit`
 repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
+file_changes, fingerprints    which files `incremental` takes as new, renamed or changed
 source_tables                 what `incremental` reads from Delta and Iceberg tables
 job_keys, idle_runs           how a repeated job is recognized; the result of a run with nothing to do
 stored_listing                moves a long list of files out of the plan

@@ -18,6 +18,7 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.client.submission.file_changes import SHOWN_FILES_MAX, FileChanges, parents
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.output_choice import checked_as_load
@@ -26,13 +27,13 @@ from jobrunner.client.submission.source_tables import find_increments, positions
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.lakehouse.discovery import location_of
 from jobrunner.commit.lakehouse.loaded_files import (
+    FileEntries,
     LoadedFiles,
     delete_unused_segments,
     encode_files,
     file_key,
     read_loaded_files,
-    record_positions,
-    shared_paths,
+    update_record,
 )
 from jobrunner.commit.lakehouse.protocol import TableJob
 from jobrunner.data.formats.binary.whole_files import Files
@@ -42,10 +43,10 @@ from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
 from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
 from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, as_parquet, table_errors
 from jobrunner.data.formats.source_kinds import shows_file_names
-from jobrunner.data.storage.filesystem import exists
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
-from jobrunner.data.storage.partition_columns import file_columns, path_columns
-from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory, shown_url
+from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory
 from jobrunner.engine.graph.stages import JobGraph, Source, per_run_error
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
@@ -54,13 +55,18 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import text_of
-from jobrunner.support.spec.plan_values import InputFile, NewFiles
+from jobrunner.support.spec.plan_values import NewFiles
 from jobrunner.support.spelling import option
 
 logger = logging.getLogger(__name__)
 
 _SUPPORTED_MODES = ("append", "merge", "overwrite")
-_SHOWN_FILES_MAX = 4
+_CHOICES = (
+    'on_changed="skip" (--on-changed skip) ignores changed input, and so loses any new rows in it; on_changed="load" '
+    "takes it as new, and so doubles the rows that were loaded before, unless the load merges by key; one run with "
+    'mode="overwrite" rebuilds the table, and so loses the rows of deleted files and of other jobs; if a file is '
+    "still being written, leave it out of the input's pattern"
+)
 _RELOAD = 'to load them again, run this job once with mode="overwrite", which drops the rows of deleted input files'
 _WILDCARD = re.compile(r"[*?\[]")
 
@@ -78,18 +84,13 @@ class _ListingArguments(msgspec.Struct, frozen=True):
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
         listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
         checked = check_directories(listing, refuses=settings.input.directory_checks == "fail", warns=warns)
-        return Listing(checked.files, missing=listing.missing, links=listing.links)
+        return Listing(checked.files, listing.directories, missing=listing.missing, links=listing.links)
 
     def may_overlap(self, other: "_ListingArguments") -> bool:
         return any(a.startswith(b) or b.startswith(a) for a in self._prefixes() for b in other._prefixes())
 
     def _prefixes(self) -> list[str]:
         return [canonical_url(_WILDCARD.split(url)[0] or ".") for url in self.urls]
-
-
-class _Difference(msgspec.Struct, frozen=True):
-    new: list[InputFile]
-    changed: dict[str, str]  # A description of each file's change, by URL.
 
 
 def _check_request(request: JobRequest) -> None:
@@ -122,6 +123,11 @@ def _check_request(request: JobRequest) -> None:
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
         if isinstance(opened, ParquetTableSource) and opened.pinned_version is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
+        if isinstance(opened, ParquetTableSource) and source.incremental.on_changed == "load":
+            raise SpecError(
+                f"{option('on_changed', 'load')} is only for files; to load a changed table again, run this job once "
+                'with mode="overwrite"'
+            )
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
 
@@ -167,13 +173,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         if snapshot and loaded.commit and as_parquet(snapshot).was_rolled_back(*loaded.commit):
             logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
 
-    # For each canonical path, the paths with symbolic links that lead to it.
-    links = dict[str, set[str]]()
-    for listing in listings.values():
-        for url, paths in listing.links.items():
-            links.setdefault(url, set()).update(paths)
-    differences = {arguments: _compare(listing, loaded, links) for arguments, listing in listings.items()}
-    _check_changes(file_sources, differences, address)
+    changes = _compare(file_sources, listings, loaded.entries(), address)
 
     def with_files(source: Source) -> Source:
         if source.incremental is None:
@@ -182,7 +182,10 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         if isinstance(source.format.open_source(), ParquetTableSource):
             tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
             return replace(source, incremental=replace(options, tables=tables))
-        return replace(source, incremental=replace(options, files=differences[_ListingArguments.of(source)].new))
+        wanted = {*changes.new, *changes.changed} if options.on_changed == "load" else changes.new
+        # Links may lead to one file, which is then listed several times.
+        files = [file for file in listings[_ListingArguments.of(source)].files if file_key(file.url) in wanted]
+        return replace(source, incremental=replace(options, files=files))
 
     graph = graph.with_sources(with_files)
     # The rules tell source tables apart by their ids, which are known only now.
@@ -198,17 +201,18 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
 
     files = [file for source in loaded_sources if source.incremental for file in source.incremental.files]
     increments = [table for source in loaded_sources if source.incremental for table in source.incremental.tables]
-    links = _links_read(files, links)
-    new_files = replace(encode_files(files, base=loaded.segment, links=links), tables=positions_to_record(increments))
+    with storage_errors("input"):
+        entries = changes.entries_to_record(files)
+    new_files = replace(encode_files(entries, base=loaded.segment), tables=positions_to_record(increments))
 
     # An overwrite must reset the record even if the source was replaced by an empty table.
     if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
         if snapshot is not None and loaded.segment is not None:
             # An earlier run has stored a record.
             _warn_if_empty(address, snapshot)
-            if new_files.tables:
+            if new_files.tables or entries:
                 job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)
-                _record_versions(job, new_files)
+                _record_without_rows(job, new_files)
         raise _nothing_new(request, snapshot)
 
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
@@ -217,22 +221,12 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     return replace(request, graph=graph, new_files=new_files)
 
 
-def _links_read(files: Iterable[InputFile], links: Mapping[str, set[str]]) -> dict[str, set[str]]:
-    """Return the links to these files, except those in partitions that a filter has ruled out."""
-    links_read = dict[str, set[str]]()
-    for file in files:
-        for link in links.get(file.url, ()):
-            if path_columns(link).items() <= file_columns(file).items():
-                links_read.setdefault(file.url, set()).add(link)
-    return links_read
-
-
-def _record_versions(job: TableJob, new_files: NewFiles) -> None:
-    """Record the versions of source tables without new rows, so that later runs need no older history."""
+def _record_without_rows(job: TableJob, new_files: NewFiles) -> None:
+    """Record renamed files and the versions of source tables, so that later runs need not find them again."""
     try:
-        job.transact(partial(record_positions, new_files), JobOutcome.COMMITTED)
+        job.transact(partial(update_record, new_files), JobOutcome.COMMITTED)
     except (CommitRefused, StorageFailed) as error:
-        logger.warning("incremental: the versions of the sources were not recorded: %s", error.message)
+        logger.warning("incremental: the state of the sources was not recorded: %s", error.message)
     delete_unused_segments(job.address, job.job)
 
 
@@ -276,87 +270,57 @@ def _list_together(all_arguments: Iterable[_ListingArguments], settings: Setting
     return listings
 
 
-def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]]) -> _Difference:
-    """Return the new and the changed files. Raises SpecError for a missing path, unless files were loaded from it."""
-    new_by_key = {file_key(file.url): file for file in listing.files}
-    missing = {file_key(url): problem for url, problem in listing.missing.items()}
-    changed = {}
-    for block in loaded:
-        for key, version in block.items():
-            file = new_by_key.pop(key, None)
-            if file is None:
-                continue
-            if change := version.change_in(file):
-                changed[file.url] = change
-            elif key in links and any(_adds_partition(link, key, version.links) for link in links[key]):
-                changed[file.url] = "a link in another partition now leads to it; replace that link with a copy"
-        if missing:
-            loaded_paths = _with_parents(path for key, version in block.items() for path in (key, *version.links))
-            missing = {url: missing[url] for url in missing if loaded_paths.isdisjoint([url, *links.get(url, ())])}
-    refuse_inputs(sorted(missing.values()))
-    # Links may lead to one file, which is then listed several times.
-    urls = {file.url for file in new_by_key.values()}
-    urls -= _moved_urls(new_by_key.values(), loaded, links)
-    return _Difference([file for file in listing.files if file.url in urls], changed)
+def _compare(
+    sources: Sequence[Source],
+    listings: Mapping[_ListingArguments, Listing],
+    entries: FileEntries,
+    address: TableAddress,
+) -> FileChanges:
+    """Compare the listings with the record. Raises SpecError for changed input, unless its sources allow it."""
+    source_files = [(source, listings[_ListingArguments.of(source)].files) for source in sources]
+    with_header = {file.url for source, files in source_files if _has_header(source) for file in files}
+    with storage_errors("input"):
+        changes = FileChanges(list(listings.values()), entries, with_header=with_header)
+    for listing in listings.values():
+        _check_missing_paths(listing, entries)
+    if not changes.changed:
+        return changes
 
-
-def _adds_partition(link: str, url: str, loaded_links: Sequence[str]) -> bool:
-    """Return whether a link gives the file at `url` partition values with which it has not been loaded."""
-    loaded_partitions = (path_columns(url) | path_columns(path) for path in (url, *loaded_links))
-    return not any(path_columns(link).items() <= columns.items() for columns in loaded_partitions)
-
-
-def _moved_urls(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
-    """Return the URLs of loaded files that only seem new because a symbolic link in their path has changed."""
-    by_path = {path: file for file in files if is_local(file.url) for path in (file.url, *links.get(file.url, ()))}
-    moved = set[str]()
-    if not by_path:
-        return moved
-    copied = set[str]()
-    for block in loaded:
-        for path, key in shared_paths(block, by_path):
-            file = by_path[path]
-            if not block[key].change_in(file):
-                moved.add(file.url)
-            # Otherwise a link such as `latest` now points to a new file.
-            elif key == path or not exists(key):
-                copied.add(file.url)
-    if replaced := sorted(copied - moved):
-        reason = "have taken the paths of loaded files, but count as new because their sizes or times differ"
-        logger.warning("input: these files %s: %s", reason, first_few(replaced, _SHOWN_FILES_MAX))
-    return moved
-
-
-def _with_parents(urls: Iterable[str]) -> set[str]:
-    paths = set[str]()
-    for url in urls:
-        while url and url not in paths:
-            paths.add(url)
-            url = url.rpartition("/")[0]
-    return paths
-
-
-def _check_changes(
-    sources: Sequence[Source], differences: dict[_ListingArguments, _Difference], address: TableAddress
-) -> None:
-    """Raise SpecError if a loaded file has changed, or warn if all sources with such files skip them."""
     skipped = dict[str, str]()
-    for source in sources:
+    for source, files in source_files:
         assert source.incremental is not None
-        changed = differences[_ListingArguments.of(source)].changed
+        keys = (file_key(file.url) for file in files)
+        changed = {key: changes.changed[key] for key in keys if key in changes.changed}
         if changed and source.incremental.on_changed == "fail":
-            raise SpecError(
-                f"input: {_describe(changed, address)}; rename a file to load it as a new one, or ignore changes with "
-                'on_changed="skip" (--on-changed skip)'
-            )
-        skipped |= changed
+            raise SpecError(f"input: {_describe(changed, entries, address)}; {_CHOICES}")
+        if source.incremental.on_changed == "skip":
+            skipped |= changed
     if skipped:
-        logger.warning("input: %s; changed files are skipped", _describe(skipped, address))
+        logger.warning("input: %s; changed files are skipped", _describe(skipped, entries, address))
+    return changes
 
 
-def _describe(changed: dict[str, str], address: TableAddress) -> str:
+def _has_header(source: Source) -> bool:
+    format = unwrapped(source.format)
+    if not isinstance(format, Csv):
+        return False
+    return not format.names if format.header is None else format.header
+
+
+def _check_missing_paths(listing: Listing, entries: FileEntries) -> None:
+    """Raise SpecError for a missing path, unless files were loaded from it."""
+    if not listing.missing:
+        return
+    loaded_paths = {*entries, *(link for version in entries.values() if version for link in version.links)}
+    loaded_paths |= {directory for path in loaded_paths for directory in parents(path)}
+    unknown = [url for url in listing.missing if loaded_paths.isdisjoint([file_key(url), *listing.links.get(url, ())])]
+    refuse_inputs(sorted(listing.missing[url] for url in unknown))
+
+
+def _describe(changed: Mapping[str, str], entries: FileEntries, address: TableAddress) -> str:
     first, *others = sorted(changed)
-    text = f"{shown_url(first)} has changed since it was loaded into {address} ({changed[first]})"
+    problem = "has changed since it was loaded into" if entries.get(first) else "is changed input for"
+    text = f"{first} {problem} {address} ({changed[first]})"
     if not others:
         return text
-    return f"{text}; also changed: {first_few(list(map(shown_url, others)), _SHOWN_FILES_MAX)}"
+    return f"{text}; also changed: {first_few(others, SHOWN_FILES_MAX)}"

@@ -4,7 +4,8 @@
 
 Segments are immutable. A publisher writes a new segment, and its transaction then marks that segment as the newest, so
 the record changes together with the rows. The new segment absorbs any small segments before it. A record of n files
-therefore has at most log2(n) + 1 segments, and a file's entry is rewritten only O(log n) times.
+therefore has at most log2(n) + 1 segments, and a file's entry is rewritten only O(log n) times. A later entry for a
+path overrides an earlier one.
 
 The high bits of a segment's number are its generation, which each load increases by one. The low bits are random, since
 several publishers may try to write the same generation. Once the table has reached a generation, unreferenced segments
@@ -19,7 +20,8 @@ import hashlib
 import logging
 import secrets
 import zlib
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 import msgspec
@@ -35,7 +37,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSnapshot,
     table_errors,
 )
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.storage.urls import compression_of, is_object_store, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import UNSIZED, InferredTypes, InputFile, NewFiles, TablePosition
@@ -47,6 +49,8 @@ LOADED = f"{ROOT}/table/loaded"
 # The record's id and its newest segment's number are stored as named versions: integers in the table's metadata.
 _RECORD_ID_NAME = "loaded.record"
 _SEGMENT_NUMBER_NAME = "loaded.segment"
+
+SECOND_NS = 1_000_000_000
 
 _RANDOM_BITS = 36
 _BLOCK_FILES = 10_000
@@ -60,11 +64,24 @@ _TYPED_SOURCES_MAX = 1_000
 _READS_MAX = 20
 
 
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A summary of a file's stored bytes. See `client/submission/fingerprints.py`."""
+
+    digest: bytes
+    head: int  # A checksum of the first bytes, by which the file can be found after it has grown.
+
+
 class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes: int
     mtime_ns: int
     etag: str
     links: tuple[str, ...] = ()  # The unresolved paths that lead to the file through symbolic links.
+    fingerprint: Fingerprint | None = None
+    generation: int = 0  # That of the segment that first held this entry.
+
+    def has_time(self, mtime_ns: int) -> bool:
+        """Return whether a renamed or compressed file could have this time. bzip2 and tar keep only whole seconds."""
+        return mtime_ns in (self.mtime_ns, self.mtime_ns // SECOND_NS * SECOND_NS)
 
     def change_in(self, file: "InputFile | FileVersion") -> str:
         """Describe how a file differs from this version, or return "". Unavailable metadata is ignored."""
@@ -78,6 +95,10 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return ""
 
 
+# The loaded file at each `file_key`. None means that it has left this path, which is free for new data.
+FileEntries = Mapping[str, FileVersion | None]
+
+
 class _SegmentLink(msgspec.Struct, frozen=True):
     number: int
     files: int
@@ -86,7 +107,7 @@ class _SegmentLink(msgspec.Struct, frozen=True):
 class _Segment(msgspec.Struct, frozen=True):
     number: int
     files: int
-    blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
+    blocks: list[bytes]  # Compressed `FileEntries`, from the oldest.
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
     tables: dict[str, TablePosition]  # How far each source table was read, by id. Ignored in older segments.
     commit: tuple[JobId, int]  # The job that wrote the segment, and the base version of its commit.
@@ -100,7 +121,7 @@ class _DamagedRecordError(Exception):
     """A part of the record is missing or damaged, or a later commit has replaced it."""
 
 
-_block_decoder = msgspec.msgpack.Decoder(dict[str, FileVersion])
+_block_decoder = msgspec.msgpack.Decoder(dict[str, FileVersion | None])
 
 
 def file_key(url: str) -> str:
@@ -113,35 +134,26 @@ def file_key(url: str) -> str:
     return f"{shown}#{hashlib.sha256(url.encode()).hexdigest()}"
 
 
-def encode_files(files: Iterable[InputFile], *, base: int | None, links: Mapping[str, set[str]] = {}) -> NewFiles:
-    """Encode files for a job's plan. `base` is the record's newest segment at planning time."""
-    versions = {}
-    for file in files:
-        link_paths = tuple(sorted(links.get(file.url, ())))
-        versions[file_key(file.url)] = FileVersion(file.bytes, file.mtime_ns, file.etag, link_paths)
-    return NewFiles(blocks=tuple(_encode_blocks(iter(versions.items()))), count=len(versions), base=base)
+def encode_files(entries: FileEntries, *, base: int | None) -> NewFiles:
+    """Encode new entries for a job's plan. `base` is the record's newest segment at planning time."""
+    return NewFiles(blocks=tuple(_encode_blocks(entries)), count=len(entries), base=base)
 
 
-def _encode_blocks(entries: Iterator[tuple[str, FileVersion]]) -> Iterator[bytes]:
-    while block := dict(islice(entries, _BLOCK_FILES)):
+def _encode_blocks(entries: FileEntries) -> Iterator[bytes]:
+    remaining = iter(entries.items())
+    while block := dict(islice(remaining, _BLOCK_FILES)):
         yield zlib.compress(msgspec.msgpack.encode(block), 1)
 
 
-def _decode_blocks(blocks: Iterable[bytes]) -> Iterator[Mapping[str, FileVersion]]:
+def _decode_blocks(blocks: Iterable[bytes]) -> FileEntries:
+    entries = dict[str, FileVersion | None]()
     for block in blocks:
-        yield _block_decoder.decode(zlib.decompress(block))
-
-
-def shared_paths(block: Mapping[str, FileVersion], paths: Container[str]) -> Iterator[tuple[str, str]]:
-    """Yield each of `paths` that is the resolved or original path of a loaded file, with that file's key."""
-    for key, version in block.items():
-        for path in (key, *version.links):
-            if path in paths:
-                yield path, key
+        entries |= _block_decoder.decode(zlib.decompress(block))
+    return entries
 
 
 class LoadedFiles(msgspec.Struct, frozen=True):
-    """The content of a record. It stays compressed, so that it takes much less memory than a listing of its files."""
+    """The content of a record."""
 
     segment: int | None = None  # The number of the newest segment, or None if nothing has been loaded.
     blocks: Sequence[bytes] = ()
@@ -153,8 +165,7 @@ class LoadedFiles(msgspec.Struct, frozen=True):
     def loads(self) -> int:
         return _generation_of(self.segment or 0)
 
-    def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
-        """Yield the blocks one at a time. Each maps a `file_key` to the version that was loaded."""
+    def entries(self) -> FileEntries:
         return _decode_blocks(self.blocks)
 
 
@@ -193,17 +204,37 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
         return
     if segment is None:
         raise SpecError(f"{address} lost its record of loaded files while the job was running")
-    new_versions = {key: version for block in _decode_blocks(new_files.blocks) for key, version in block.items()}
-    by_path = {path: version for key, version in new_versions.items() for path in (key, *version.links)}
     loaded = read_loaded_files(address, snapshot)
     for table_id, (start, end) in new_files.tables.items():
         if loaded.tables.get(table_id) != start:
             raise _concurrent_load_error(f"rows of {shown_url(end.names[0])}", address)
-    for block in loaded:
-        duplicates = new_versions.keys() & block.keys()
-        duplicates.update(path for path, key in shared_paths(block, by_path) if not block[key].change_in(by_path[path]))
-        if duplicates:
-            raise _concurrent_load_error(min(duplicates), address)
+
+    conflicts = _conflicts(_decode_blocks(new_files.blocks), loaded.entries(), base=new_files.base)
+    if conflict := next(conflicts, None):
+        raise _concurrent_load_error(conflict, address)
+
+
+def _conflicts(planned: FileEntries, recorded: FileEntries, *, base: int | None) -> Iterator[str]:
+    """Yield the planned files that may have been recorded since the segment `base`, under any name."""
+    by_second = defaultdict[int, list[tuple[str, FileVersion]]](list)
+    for key, version in recorded.items():
+        if version is None:
+            continue
+        is_recent = version.generation > _generation_of(base or 0)
+        # Generations start again if the table is replaced, so equal entries conflict too.
+        if key in planned and (is_recent or planned[key] == msgspec.structs.replace(version, generation=0)):
+            yield key
+        if is_recent and not is_object_store(key):
+            by_second[version.mtime_ns // SECOND_NS].append((key, version))
+
+    for key, version in planned.items():
+        if version is None or version.fingerprint is None:
+            continue
+        for other_key, other in by_second[version.mtime_ns // SECOND_NS]:
+            has_same_time = version.has_time(other.mtime_ns) or other.has_time(version.mtime_ns)
+            are_comparable = compression_of(key) == compression_of(other_key)
+            if has_same_time and (version.fingerprint == other.fingerprint or not are_comparable):
+                yield key
 
 
 def _concurrent_load_error(source: str, address: TableAddress) -> SpecError:
@@ -221,7 +252,7 @@ def write_segment(
     record_id = _record_id_of(job)
     generation = 1
     older = list[_SegmentLink]()
-    blocks = list(new_files.blocks)
+    blocks = list[bytes]()
     files = new_files.count
     tables = {table_id: end for table_id, (_, end) in new_files.tables.items()}
     types = new_files.types
@@ -241,9 +272,15 @@ def write_segment(
             blocks = absorbed.blocks + blocks
             files += absorbed.files
 
+    added = {
+        key: version and msgspec.structs.replace(version, generation=generation)
+        for key, version in _decode_blocks(new_files.blocks).items()
+    }
+    blocks += _encode_blocks(added)
+
     # One block for each small load would be slow to read.
     if files <= _BLOCK_FILES:
-        blocks = list(_encode_blocks(entry for block in _decode_blocks(blocks) for entry in block.items()))
+        blocks = list(_encode_blocks(_decode_blocks(blocks)))
 
     number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
     base = snapshot.version if snapshot else -1
@@ -262,8 +299,8 @@ def _merged_types(earlier: InferredTypes, added: InferredTypes) -> InferredTypes
     return dict(list(merged.items())[-_TYPED_SOURCES_MAX:])
 
 
-def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: JobMark) -> None:
-    """Commit the positions reached in source tables, adding no rows. Do nothing if the record has changed."""
+def update_record(new_files: NewFiles, snapshot: TableSnapshot | None, mark: JobMark) -> None:
+    """Commit renamed files and positions in source tables, adding no rows. Do nothing if the record has changed."""
     if snapshot is not None and snapshot.version_of(_SEGMENT_NUMBER_NAME) == new_files.base:
         snapshot.layout("append")  # Refuses a table that we must not write.
         versions = write_segment(snapshot.location, snapshot, mark.job, new_files, replaces=False)

@@ -28,7 +28,7 @@ DATABASE_URL = re.compile(r"(?P<scheme>postgres(?:ql)?|sqlite)(?:\+\w+)?://(?P<r
 _HADOOP_SCHEMES = ("hdfs", "viewfs")
 
 _STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
-_CODECS_BY_EXTENSION = {
+CODECS_BY_EXTENSION = {
     ".gz": "gzip",
     ".bgz": "gzip",
     ".bz2": "bz2",
@@ -104,7 +104,7 @@ def is_http(url: str) -> bool:
 
 def compression_of(url: str) -> str:
     """Return the compression indicated by a file's extension, or ""."""
-    return _CODECS_BY_EXTENSION.get(url[url.rfind(".") :].lower(), "")
+    return CODECS_BY_EXTENSION.get(url[url.rfind(".") :].lower(), "")
 
 
 def is_utf8_encodable(path: str) -> bool:

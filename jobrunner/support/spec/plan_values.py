@@ -18,7 +18,7 @@ FileMode = Literal["error", "overwrite", "overwrite_all"]
 BadRecordPolicy = Literal["fail", "skip", "keep"]
 
 # For a file or table that has changed since an incremental source loaded it.
-OnChanged = Literal["fail", "skip"]
+OnChanged = Literal["fail", "skip", "load"]
 
 # An input or output format (see `jobrunner.data.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.

@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -234,6 +235,16 @@ def test_late_run_fails_without_commit(site: Site) -> None:
     assert site.load() == "nothing new" and site.numbers() == [1]
 
 
+@pytest.mark.parametrize("command", [["mv", "1.json", "moved.json"], ["gzip", "1.json"]])
+def test_late_run_fails_if_its_file_was_loaded_under_another_name(site: Site, command: list[str]) -> None:
+    site.deliver(1)
+    late = site.stage()
+    subprocess.run(command, cwd=site.landing, check=True)
+    site.load()
+    with pytest.raises(CommitRefused, match="another job loaded"):
+        late.publish()
+
+
 def test_reader_follows_record_that_another_job_has_merged(site: Site) -> None:
     site.deliver(1)
     site.load()
@@ -241,7 +252,7 @@ def test_reader_follows_record_that_another_job_has_merged(site: Site) -> None:
     stale = load_snapshot(address)
     site.deliver(2)
     site.load()
-    assert sum(map(len, loaded_files.read_loaded_files(address, stale))) == 2
+    assert len(loaded_files.read_loaded_files(address, stale).entries()) == 2
 
 
 def test_record_stays_in_few_segments_and_keeps_large_one(site: Site) -> None:
@@ -337,7 +348,7 @@ def test_file_that_changes_after_listing_is_not_recorded(site: Site, monkeypatch
     with monkeypatch.context() as patch:
         encode = incremental.encode_files
         patch.setattr(incremental, "encode_files", lambda *a, **k: site.put("1.json", '{"n": 10}\n') or encode(*a, **k))
-        with pytest.raises(TaskError, match="inputs must not change"):
+        with pytest.raises(TaskError, match=r"has grown.* leave it out.*inputs must not change"):
             site.load()
     site.load()
     assert site.numbers() == [10]
@@ -557,8 +568,8 @@ def test_ruled_out_partition_waits_for_later_load(site: Site, kind: str) -> None
 
 def recorded(site: Site, dataset: Any) -> list[int]:
     request = make_request(dataset.to_job(site.lake.format(mode="append")), output=site.lake.name, per_run=True)
-    (block,) = loaded_files.LoadedFiles(1, incremental.with_new_files(request, Settings()).new_files.blocks)
-    return sorted(int(Path(url).stem) for url in block)
+    record = loaded_files.LoadedFiles(1, incremental.with_new_files(request, Settings()).new_files.blocks)
+    return sorted(int(Path(url).stem) for url in record.entries())
 
 
 @pytest.mark.parametrize(
@@ -610,6 +621,7 @@ def test_directory_may_move_behind_link(site: Site, tmp_path: Path, caplog: pyte
     landing.unlink()
     (tmp_path / "third").rename(landing)
     assert site.load() == "nothing new" and site.numbers() == [1, 2]
+    landing.symlink_to(landing.rename(tmp_path / "fourth"))
     site.put("2.json", '{"n": 22}')
     assert site.load() == "committed" and "count as new" in caplog.text
 
@@ -640,10 +652,10 @@ def test_advice_for_a_changed_file_loads_the_correction(site: Site) -> None:
     site.deliver(1)
     site.load()
     site.put("1.json", '{"n": 22}\n')
-    with pytest.raises(SpecError, match="rename"):
+    with pytest.raises(SpecError, match=r'"skip".* loses .*"load".* doubles .*"overwrite".* loses'):
         site.load()
-    Path(site.landing, "1.json").rename(Path(site.landing, "corrected.json"))
-    assert site.load() == "committed" and site.numbers() == [1, 22]
+    assert site.load(on_changed="load") == "committed" and site.numbers() == [1, 22]
+    assert site.load() == "nothing new"
 
 
 def test_advice_for_two_incremental_sides_joins_rows_of_different_runs(site: Site, tmp_path: Path) -> None:

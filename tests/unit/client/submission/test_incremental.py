@@ -6,9 +6,11 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
+from jobrunner.client.submission.file_changes import FileChanges
 from jobrunner.client.submission.incremental import with_new_files
 from jobrunner.client.submission.requests import make_request
-from jobrunner.commit.lakehouse.loaded_files import FileVersion, LoadedFiles, encode_files, file_key
+from jobrunner.commit.lakehouse.loaded_files import FileVersion, file_key
+from jobrunner.data.storage.listing import Listing
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
@@ -27,6 +29,7 @@ TWO_INPUTS = [jr.Input("a"), jr.Input("b", "csv")]
         ({}, {"input": "-"}, "not the pipe"),
         ({}, {"items": [1]}, "must be files, Delta or Iceberg, not Items"),
         ({"input_format": "delta:version=1"}, {"input": "a"}, "cannot have a fixed version"),
+        ({"input_format": "delta"}, {"input": "a", "on_changed": "load"}, "is only for files"),
         ({"inputs": TWO_INPUTS}, {}, "ambiguous for a job with several inputs"),
         ({}, {"input": "a", "incremental": False, "on_changed": "skip"}, "on_changed= needs incremental=True"),
     ],
@@ -68,10 +71,10 @@ def test_etag_decides_before_time(loaded: tuple[int, int, str], now: tuple[int, 
 
 def test_record_has_no_secrets_and_tells_their_urls_apart() -> None:
     urls = ["https://host/get?key=secret1", "https://host/get?key=secret2"]
-    new_files = encode_files([InputFile(url, 1, 1) for url in urls * 2], base=None)
-    (block,) = LoadedFiles(1, new_files.blocks)
-    assert list(block) == list(map(file_key, urls)) and new_files.count == 2
-    assert "secret" not in str(block)
+    files = tuple(InputFile(url, 1, 1) for url in urls * 2)
+    entries = FileChanges([Listing(files)], {}, with_header=()).entries_to_record(files)
+    assert list(entries) == list(map(file_key, urls)) and len(entries) == 2
+    assert "secret" not in str(entries)
 
 
 def test_option_on_changed_applies_only_to_incremental_inputs() -> None:
