@@ -57,6 +57,7 @@ nav:
       - recipes/index.md
       - recipes/daily-partitions.md
       - recipes/incremental-load.md
+      - recipes/web-logs.md
       - recipes/daily-totals.md
       - recipes/upserts.md
       - recipes/quality-checks.md

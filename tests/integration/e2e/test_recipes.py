@@ -31,6 +31,7 @@ from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.support.docs.documentation import ROOT, blocks, clone, read
 from tests.support.programs.downloads import MODEL_LIBRARIES, environment_with
+from tests.support.programs.logrotate import rotate
 from tests.support.stores.postgres import postgres
 
 pytestmark = pytest.mark.timeout(1800)  # The first run of an extended test installs its environment.
@@ -431,3 +432,26 @@ def test_few_labels_are_paid_for_twice(tmp_path: Path) -> None:
 def test_warehouse(tmp_path: Path) -> None:
     pytest.importorskip("duckdb")
     read(RECIPES / "warehouse.md", tmp_path)
+
+
+def test_web_logs_load_once_over_six_nights_with_a_kill(tmp_path: Path) -> None:
+    read(RECIPES / "web-logs.md", tmp_path)
+    shutil.rmtree(tmp_path / "lake")
+    (tmp_path / "nginx").mkdir()
+    log = tmp_path / "nginx/access.log"
+    pages = [f"/{number:04}" for number in range(6_000)]
+    line = '192.0.2.7 - - [14/Dec/2026:08:00:01 +0000] "GET {} HTTP/1.1" 200 5120 "-" "curl/8"\n'
+
+    # An inline run is one process, so the failpoint kills the whole load.
+    program = block("web-logs.md", "python").replace('mode="append"', 'mode="append", inline=True')
+    (tmp_path / "load_logs.py").write_text(program)
+    for night in range(6):
+        log.write_text("".join(map(line.format, pages[night::6])))
+        rotate(log, night, ["compress", "delaycompress", "notifempty", "create"])
+        log.write_text(line.format("/live"))
+        failpoints = "table.publish.before=kill" if night == 3 else ""
+        environment = os.environ | {"JOBRUNNER_FAILPOINTS": failpoints}
+        load = subprocess.run([sys.executable, "load_logs.py", "nginx"], cwd=tmp_path, env=environment, check=False)
+        assert load.returncode == (-signal.SIGKILL if failpoints else 0)
+
+    assert delta_rows(tmp_path / "lake/requests", "page") == [(page,) for page in pages]
