@@ -91,6 +91,7 @@ if TYPE_CHECKING:
         read_parquet,
         read_text,
     )
+    from jobrunner.engine.functions.aggregate import Aggregate
     from jobrunner.engine.functions.context import counter, named_output, param
     from jobrunner.engine.functions.decorators import batch, whole_split
     from jobrunner.engine.functions.reducers import (
@@ -133,17 +134,18 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 __all__ = [
-    "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CompactionReport",
-    "CorruptData", "Count", "Csv", "Database", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File",
-    "FileInputFormat", "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job",
-    "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost",
-    "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext",
-    "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunOptions", "RunReport", "SequenceFile",
-    "SpecError", "Std", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown",
-    "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "concat_list", "concat_str", "configure",
-    "counter", "dense_rank", "from_arrow", "from_epoch", "from_items", "lit", "max_horizontal", "min_horizontal",
-    "named_output", "open_output", "param", "rank", "read", "read_csv", "read_database", "read_delta", "read_files",
-    "read_iceberg", "read_json", "read_parquet", "read_text", "row_number", "struct", "task", "when", "whole_split",
+    "Aggregate", "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted",
+    "CompactionReport", "CorruptData", "Count", "Csv", "Database", "Dataset", "Delta", "Distinct", "Each", "Expression",
+    "Fatal", "File", "FileInputFormat", "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat",
+    "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy",
+    "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet",
+    "Quantile", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunOptions",
+    "RunReport", "SequenceFile", "SpecError", "Std", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder",
+    "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "concat_list",
+    "concat_str", "configure", "counter", "dense_rank", "from_arrow", "from_epoch", "from_items", "lit",
+    "max_horizontal", "min_horizontal", "named_output", "open_output", "param", "rank", "read", "read_csv",
+    "read_database", "read_delta", "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "row_number",
+    "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _NAMES_BY_MODULE = {
@@ -195,6 +197,7 @@ _NAMES_BY_MODULE = {
     "jobrunner.data.formats.textual.text": ("Text",),
     "jobrunner.connectors.warc.format": ("Warc",),
     "jobrunner.data.formats.binary.whole_files": ("File", "Files"),
+    "jobrunner.engine.functions.aggregate": ("Aggregate",),
     "jobrunner.engine.functions.context": ("counter", "named_output", "param"),
     "jobrunner.engine.functions.task_context": ("task",),
 }  # fmt: skip

@@ -13,12 +13,13 @@ from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat, merge_rule_of, part_sink
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
+from jobrunner.engine.functions.aggregate import Aggregate, check_aggregate, is_fold
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
+from jobrunner.engine.functions.reducers import Count, Each, First, Max, Min, Sum
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import is_async, is_batch, is_fused, is_stage_function
 from jobrunner.engine.functions.user_function import check_constructor
-from jobrunner.engine.graph.builder import GraphBuilder, is_built_in_reducer, label_of
+from jobrunner.engine.graph.builder import GraphBuilder, label_of
 from jobrunner.engine.graph.limits import check_call_limits, check_timeout, read_resource_request, read_retry_delay
 from jobrunner.engine.graph.stages import (
     ROLES,
@@ -84,7 +85,7 @@ class Step:
             raise SpecError("a map function cannot have both @batch and @whole_split")
 
         for key, reducer in (("reduce", self.reduce), ("combine", self.combine)):
-            if reducer is not None and not callable(reducer) and not is_built_in_reducer(reducer):
+            if reducer is not None and not callable(reducer):
                 raise _argument_error(key, reducer, "a function of key and values, a built-in reducer, or None")
         if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
             allowed = "a function of key and number of reducers, TotalOrder(), or None"
@@ -95,7 +96,7 @@ class Step:
         for role in ROLES:
             check_constructor(getattr(self, role), role)
 
-        self._check_builtin_reducers()
+        self._check_aggregates()
         if self.reduce is None:
             for key, value in (("combine", self.combine), ("partition", self.partition)):
                 if value is not None:
@@ -103,17 +104,21 @@ class Step:
             if self.sort_values:
                 raise SpecError("sort_values=True needs a reduce function")
 
-    def _check_builtin_reducers(self) -> None:
+    def _check_aggregates(self) -> None:
         """Reject combinations that would pass one reducer's partial results to a different function as values."""
-        # A reducer that names a field, such as Sum("cents"), is for datasets.
-        refuse_field("reduce", self.reduce)
-        refuse_field("combine", self.combine)
-        if self.sort_values and isinstance(self.reduce, BuiltinReducer):
+        for keyword, reducer in (("reduce", self.reduce), ("combine", self.combine)):
+            if isinstance(reducer, type) and issubclass(reducer, Aggregate):
+                raise SpecError(f"{keyword}= needs an instance of the aggregate; write {reducer.__name__}()")
+            if isinstance(reducer, Aggregate):
+                check_aggregate(reducer)
+                reducer.check_in_job(keyword)
+
+        if self.sort_values and is_fold(self.reduce):
             raise SpecError(
                 f"sort_values=True cannot be used with {self.reduce}, whose values have no order; "
                 "use a reduce function or Collect()"
             )
-        if isinstance(self.combine, BuiltinReducer) and self.combine != self.reduce:
+        if is_fold(self.combine) and repr(self.combine) != repr(self.reduce):
             if not isinstance(self.combine, Sum | Count | Min | Max | First):
                 allowed = "a function, Sum(), Count(), Min(), Max() or First()"
                 raise SpecError(f"if it differs from reduce=, combine= must be {allowed}, not {self.combine}")
@@ -181,7 +186,7 @@ class Job(JobDefinition):
     Args:
         map: `map(record)` yields (key, value) pairs, or rows if it is the last function. `Step` has the details of this
             argument and the next four.
-        reduce: `reduce(key, values)` yields pairs or rows. May also be a built-in reducer, such as Sum().
+        reduce: `reduce(key, values)` yields pairs or rows. May also be an `Aggregate`, such as Sum().
         combine: Like `reduce`, but applied to each map task's output before the shuffle.
         partition: `partition(key, reducers)` returns the index of the key's reducer. TotalOrder() sorts the output.
         sort_values: Pass each key's values to `reduce` in sorted order.
@@ -473,7 +478,7 @@ class Job(JobDefinition):
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last_reduce = steps[-1].reduce
         reason = part_sink(main_format).rows_only_reason()
-        if reason and isinstance(last_reduce, BuiltinReducer | Each):
+        if reason and (is_fold(last_reduce) or isinstance(last_reduce, Each)):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce={last_reduce} gives (key, value) pairs, but {reason}; use {fix}")
 

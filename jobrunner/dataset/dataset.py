@@ -24,7 +24,13 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes, results
-from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format, checked, is_polars_expression
+from jobrunner.dataset.expressions.arguments import (
+    BatchFormat,
+    check_batch_format,
+    checked,
+    is_polars_expression,
+    parse_type,
+)
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -51,8 +57,9 @@ from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, join_advice, missing_attribute_error
 from jobrunner.dataset.windows import WindowColumns
+from jobrunner.engine.functions.aggregate import Aggregate, check_aggregate
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
-from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer, WindowReducer
+from jobrunner.engine.functions.reducers import WindowReducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
 from jobrunner.engine.functions.user_function import check_constructor, short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
@@ -624,13 +631,13 @@ class Dataset(NoPublicConstructor, Generic[T]):
             return _new_grouped_dataset(self._node, parse_key("groupby", [key, *more]))
         return _new_grouped_dataset(self._node, parse_key("groupby", key))
 
-    def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
+    def aggregate(self, /, **reducers: Aggregate) -> "Dataset[Row]":
         """Return a dataset of exactly one row, with the named `reducers` applied to all records.
 
         `GroupedDataset.aggregate` describes the reducers.
 
         Raises:
-            SpecError: There is no reducer, or a value is not a built-in reducer.
+            SpecError: There is no reducer, or a value is not a complete `Aggregate`.
 
         Examples:
             >>> jr.from_items([{"n": 1}, {"n": 5}]).aggregate(total=jr.Sum("n"), rows=jr.Count()).collect()
@@ -1389,18 +1396,18 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         def __getattr__(self, name):
             raise missing_attribute_error(self, name, GROUP_FIXES)
 
-    def aggregate(self, /, **reducers: Reducer) -> Dataset[Row]:
+    def aggregate(self, /, **reducers: Aggregate) -> Dataset[Row]:
         """Return a dataset with one row for each group: the key's fields, and the result of each reducer.
 
         A key that is a function or an expression is in the field `key`, or for a list in `key_0`, `key_1` and so on.
 
         Args:
-            **reducers: Built-in reducers, by the names of their results. Each takes a column name or an expression, or
+            **reducers: `Aggregate` objects, by the names of the results. Each takes a column name or an expression, or
                 else receives whole records. All but `First` and `Collect` skip None. If no value is left, `Count` and
                 `Distinct` give 0, `TopK` an empty list, and the others None.
 
         Raises:
-            SpecError: A value is not a built-in reducer, or its name is that of a key field.
+            SpecError: A value is not a complete `Aggregate`, or its name is that of a key field.
 
         Examples:
             >>> orders = jr.from_items([{"day": 1, "cents": 5}, {"day": 1, "cents": 7}])
@@ -1409,11 +1416,14 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         """
         key_names = self._key.names
         for name, reducer in reducers.items():
-            if not isinstance(reducer, Reducer):
+            if not isinstance(reducer, Aggregate):
                 raise SpecError(
                     f'aggregate: {name}= must be a built-in reducer such as Sum("cents") or Count(), not {reducer!r}; '
-                    "for a function, use map_groups()"
+                    "for your own, pass an instance of a subclass of jr.Aggregate, or use map_groups()"
                 )
+            check_aggregate(reducer)
+            if reducer.result_type is not None:
+                parse_type(f"{type(reducer).__name__}.result_type", reducer.result_type)
             if name in key_names:
                 raise SpecError(f"aggregate: the key already has the name {name!r}; choose another name for the result")
         if len(set(key_names)) < len(key_names):
@@ -1587,9 +1597,9 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
             named.append((name, value))
         elif isinstance(value, str):
             named.append((name, col(value)))
-        elif isinstance(value, Reducer) and not isinstance(value, WindowReducer):
+        elif isinstance(value, Aggregate) and not isinstance(value, WindowReducer):
             raise SpecError(f"{method}: {value} is a reducer; use it in aggregate(), and join() the result to the rows")
-        elif callable(value) and not isinstance(value, Reducer):
+        elif callable(value) and not isinstance(value, Aggregate):
             _refuse_uncalled(method, value)
             fix = f'write {name}=apply({short_name(value)}, "column", type=...)'
             raise SpecError(f"{method}: {name}= must be an expression, not a function; {fix}")
@@ -1648,7 +1658,7 @@ def _check_function(method: str, fn: object) -> None:
     # Record the loop variables that `fn` uses, to detect whether they change before the run.
     note_variables(fn)
 
-    if not callable(fn) or isinstance(fn, BuiltinReducer):
+    if not callable(fn) or isinstance(fn, Aggregate):
         allowed = "a function, or a class or object with __call__"
         if method == "filter":
             allowed += ', or an expression such as col("cents") > 0'

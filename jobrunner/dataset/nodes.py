@@ -61,9 +61,9 @@ from jobrunner.dataset.plan import (
     row_by_row,
     topological,
 )
-from jobrunner.engine.functions import reducers
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import Reducer
+from jobrunner.engine.functions.reducers import is_built_in_reducer
 from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions
@@ -337,11 +337,11 @@ def restored_fields(node: Node) -> StoredFields:
 
 class AggregateNode(Node, frozen=True, eq=False):
     key: Key
-    reducers: Mapping[str, Reducer]
+    reducers: Mapping[str, Aggregate]
 
     @cached_property
     def uses(self) -> Sequence[InputUse]:
-        read = Key("aggregate", tuple(parse_field(each.field) for each in self.reducers.values() if _reads(each)))
+        read = Key("aggregate", tuple(parse_field(each.field) for each in self.reducers.values() if each.reads_values))
         ranked = tuple(expression_of(each.field) for each in self.reducers.values() if _ranks(each))
         order = OrderUse.OBSERVED if any(map(_depends_on_order, self.reducers.values())) else OrderUse.IGNORED
         key = self.key
@@ -350,6 +350,11 @@ class AggregateNode(Node, frozen=True, eq=False):
                 InputRole.GROUPED, order, reads=(key, read), shuffles=True, key=key, compared=(key,), ranked=ranked
             )
         ]
+
+    @cached_property
+    def functions(self) -> tuple[object, ...]:
+        custom = (reducer for reducer in self.reducers.values() if not is_built_in_reducer(reducer))
+        return (*super().functions, *custom)
 
     @property
     def row_count(self) -> RowCount:
@@ -363,30 +368,24 @@ class AggregateNode(Node, frozen=True, eq=False):
 
         for name, reducer in self.reducers.items():
             if reducer.field is not None:
-                chooses = isinstance(reducer, reducers.First | reducers.Min | reducers.Max)
-                derivation = Derivation.CHOSEN if chooses else Derivation.DEPENDENT
+                derivation = Derivation.CHOSEN if reducer.chooses_value else Derivation.DEPENDENT
                 named[name] = ColumnOrigin(expression_of(reducer.field), derivation)
         return [Lineage(named=named, others=None)]
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
-        if _know_nothing(inputs) and all(declared_type(expression) is None for expression in self.expressions):
+        declared = [*map(declared_type, self.expressions), *(each.result_type for each in self.reducers.values())]
+        if _know_nothing(inputs) and all(data_type is None for data_type in declared):
             return UNKNOWN_SCHEMA
         return type_rules.aggregated_schema(self.key, self.reducers, *inputs)
 
 
-def _reads(reducer: Reducer) -> bool:
-    return reducer.field is not None or not isinstance(reducer, reducers.Count)
+def _ranks(reducer: Aggregate) -> bool:
+    return reducer.ranks_values and reducer.field is not None
 
 
-def _ranks(reducer: Reducer) -> bool:
-    ranking = (reducers.Min, reducers.Max, reducers.TopK, reducers.Quantile)
-    return reducer.field is not None and isinstance(reducer, ranking)
-
-
-def _depends_on_order(reducer: Reducer) -> bool:
-    """Return whether the order of the values matters, apart from rounding and the choice among equal values."""
-    unordered = (reducers.Count, reducers.Sum, reducers.Mean, reducers.Std, reducers.Distinct, reducers.Quantile)
-    return not (isinstance(reducer, unordered) or _ranks(reducer))
+def _depends_on_order(reducer: Aggregate) -> bool:
+    # Whole records may rank as equal although they differ, and then the earliest wins.
+    return reducer.depends_on_order or (reducer.ranks_values and reducer.field is None)
 
 
 class MapGroupsNode(Node, frozen=True, eq=False):
@@ -444,7 +443,7 @@ class WindowNode(Node, frozen=True, eq=False):
         return Key("window", tuple(map(parse_field, self.window.partition)))
 
     @cached_property
-    def reducer(self) -> Reducer | None:
+    def reducer(self) -> Aggregate | None:
         reducer_class = self.window.options.get("reducer")
         return reducer_class(*map(parse_field, self.window.arguments)) if reducer_class else None
 
@@ -466,7 +465,7 @@ class WindowNode(Node, frozen=True, eq=False):
 
     def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
         window = self.window
-        if window.name == "shift" or (self.reducer and _ranks(self.reducer)):
+        if window.name == "shift" or (self.reducer and self.reducer.chooses_value):
             origin = ColumnOrigin(window.arguments[0], Derivation.CHOSEN)
         else:
             all_operands = Call("struct", window.operands, {"names": tuple(map(str, window.operands))})

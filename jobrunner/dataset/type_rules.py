@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns import types as arrow_types
 from jobrunner.data.columns.rows import is_struct_with_union
+from jobrunner.dataset.expressions.arguments import parse_type
 from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Column, WindowCall, columns_in, declared_type
 from jobrunner.dataset.lineage import Lineage, RowSchema
@@ -28,6 +29,7 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.tables.columns import check_order, is_condition, not_boolean_message, not_list_message
 from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.engine.functions import reducers
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.support.errors import SpecError
 
 # Integers up to this width are exact as float64.
@@ -148,17 +150,18 @@ def _common_type(name: str, schemas: Sequence[RowSchema], problem: str) -> pa.Da
 # --- aggregates ------------------------------------------------------------------------------------------------------
 
 
-def aggregated_schema(key: Key, results: Mapping[str, reducers.Reducer], schema: RowSchema) -> RowSchema:
+def aggregated_schema(key: Key, results: Mapping[str, Aggregate], schema: RowSchema) -> RowSchema:
     types = {name: type_of(value, schema) for name, value in zip(key.names, key.values, strict=False)}
     for name, reducer in results.items():
         with suppress(SpecError) if schema.is_open else nullcontext():
             types[name] = reduced_type(f"{name}={reducer}", reducer, schema)
 
     # The result of a key function need not have an Arrow type.
-    return _updated({}, types, is_open=schema.is_open or key.function is not None)
+    lacks_type = key.function is not None or any(data_type is None for data_type in types.values())
+    return _updated({}, types, is_open=schema.is_open or lacks_type)
 
 
-def window_type(window: WindowCall, reducer: reducers.Reducer | None, schema: RowSchema) -> pa.DataType:
+def window_type(window: WindowCall, reducer: Aggregate | None, schema: RowSchema) -> pa.DataType:
     if window.name == "shift":
         return type_of(window.arguments[0], schema)
     if window.name == "cum_sum":
@@ -166,50 +169,21 @@ def window_type(window: WindowCall, reducer: reducers.Reducer | None, schema: Ro
     return pa.int64() if reducer is None else reduced_type(str(window), reducer, schema)
 
 
-def reduced_type(shown: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.DataType | None:
+def reduced_type(shown: str, reducer: Aggregate, schema: RowSchema) -> pa.DataType | None:
     """Return the type of a reducer's result, if it is known. Raises SpecError, which calls the reducer `shown`."""
-    if isinstance(reducer, reducers.Count | reducers.Distinct):
-        return pa.int64()
-
     data_type = type_of(reducer.field, schema)
-    if data_type is None or isinstance(reducer, reducers.First):
-        return data_type
-    if isinstance(reducer, reducers.Collect):
-        return pa.list_(data_type)
-    if reducer.field is None:
-        raise SpecError(f"{shown} would receive whole rows; name a field, such as {list(schema.types)[-1]!r}")
-    if isinstance(reducer, reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile):
-        return _numeric_result_type(shown, reducer, arrow_types.value_type(data_type))
-    if not (is_comparable(data_type) or arrow_types.is_list(data_type)):
-        raise SpecError(f"{shown} cannot compare values of the type {data_type}")
-    if isinstance(reducer, reducers.TopK):
-        return pa.list_(data_type)
-    return data_type
+    try:
+        result = reducer.result_type_for(data_type)
+        has_order = data_type is None or is_comparable(data_type) or arrow_types.is_list(data_type)
+        if reducer.ranks_values and not has_order:
+            raise TypeError(f"cannot compare values of the type {data_type}")
+    except TypeError as error:
+        problem = str(error)
+        if reducer.field is None:
+            problem = f"would receive whole rows; name a field, such as {list(schema.types)[-1]!r}"
+        raise SpecError(f"{shown} {problem}") from None
 
-
-def _numeric_result_type(
-    shown: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, data_type: pa.DataType
-) -> pa.DataType:
-    # Keep the null type, because in another run the column may be a duration or a decimal.
-    if pa.types.is_null(data_type) and isinstance(reducer, reducers.Sum | reducers.Mean):
-        return data_type
-    if pa.types.is_duration(data_type) and isinstance(reducer, reducers.Sum | reducers.Mean):
-        if isinstance(reducer, reducers.Mean) and data_type.unit != "ns":
-            return pa.duration("us")
-        return data_type
-    is_unordered = isinstance(reducer, reducers.Quantile) and pa.types.is_boolean(data_type)
-    if _family_name(data_type) not in ("a number", None) or is_unordered:
-        fix = "cast() it"
-        if _family_name(data_type) == "text" and isinstance(reducer.field, str):
-            fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
-        raise SpecError(f"{shown} needs numbers, and cannot take values of the type {data_type}; {fix}")
-    if not isinstance(reducer, reducers.Sum) or pa.types.is_floating(data_type):
-        return pa.float64()
-    if not pa.types.is_decimal(data_type):
-        return pa.int64()
-    if data_type.precision <= arrow_types.DIGITS_MAX:
-        return pa.decimal128(arrow_types.DIGITS_MAX, data_type.scale)
-    return pa.decimal256(arrow_types.WIDE_DIGITS_MAX, data_type.scale)
+    return result if reducer.result_type is None else parse_type(shown, result)
 
 
 # --- joins -----------------------------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, Each, First, Job, Max, Mean, Min, Sum, TopK
+from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer
 from jobrunner.engine.shuffle.files.runs import BytesRun
@@ -67,7 +68,7 @@ def top(values: list[Any]) -> list[Any]:
 
 
 def check(maps: list[Pairs], reducers: int, reducer: Any, plain: Callable[[list[Any]], Any]) -> None:
-    outputs, _ = run(maps, reducers, reducer, reducer if isinstance(reducer, BuiltinReducer) else None)
+    outputs, _ = run(maps, reducers, reducer, reducer if is_fold(reducer) else None)
     assert_output(outputs, {key: plain(values) for key, values in model(maps).items()})
 
 
@@ -217,7 +218,7 @@ def test_largest_value_is_independent_of_splits(values: list[Any]) -> None:
 
 def test_nat_of_pandas_is_skipped() -> None:
     times = list(pytest.importorskip("pandas").to_datetime([None, 9, 1], unit="s"))
-    assert (Min()._fold(times), Max()._fold(times)) == (times[2], times[1])
+    assert (Min().merge_states(times), Max().merge_states(times)) == (times[2], times[1])
 
 
 @dataclass
@@ -233,7 +234,7 @@ def test_search_for_nans_handles_cycles_and_unset_fields() -> None:
     with patch("jobrunner.engine.functions.reducers.getattr", wraps=getattr, create=True) as reads:
         # Any further call fails.
         reads.side_effect = [DEFAULT] * 100
-        assert Max()._fold([(1, node), (2, node)])[0] == 2
+        assert Max().merge_states([(1, node), (2, node)])[0] == 2
 
 
 @pytest.mark.parametrize(

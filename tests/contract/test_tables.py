@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, First, Job, Max, Mean, Min, Sum, TopK, batch
 from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import is_batch
@@ -75,7 +76,7 @@ def pairs_of(table: pa.Table) -> list[tuple[Any, Any]]:
 
 def both(made: list[pa.Table], reduce: Any, **how: Any) -> None:
     """Check that the data produces the same output as tables and as pairs."""
-    combine = reduce if isinstance(reduce, BuiltinReducer) else None
+    combine = reduce if is_fold(reduce) else None
     slow, _ = run([pairs_of(table) for table in made], 2, reduce, combine, **how)
     fast, _ = run(made, 2, reduce, combine, table=True, **how)
     assert repr(fast) == repr(slow)

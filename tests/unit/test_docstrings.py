@@ -30,7 +30,7 @@ NOT_CONSTRUCTED = re.compile(
 # Classes that are not exported, but that users get from public calls, or pass to them without naming the class.
 UNEXPORTED_TYPES = re.compile(
     r"\w+(Info|Status|History|Options|Source|Sink)|Job(Definition|Keywords|State)|Lock(List|Owner)|"
-    r"Daemon|Field(Expression|Reducer)|FileStats|InputFile|LeaseState|MasterMember|"
+    r"Daemon|FieldExpression|FileStats|InputFile|LeaseState|MasterMember|"
     r"Part|RecordPosition|RunOutcome|Settings|TaskId"
 )
 
@@ -130,7 +130,8 @@ def test_every_argument_is_explained() -> None:
 def test_sources_methods_reducers_and_expressions_have_an_example() -> None:
     for name, value in PUBLIC.items():
         module = getattr(value, "__module__", "")
-        if module.endswith(".reducers") or (inspect.isfunction(value) and module.startswith("jobrunner.dataset")):
+        is_reducer = module.endswith((".reducers", ".aggregate")) and not hasattr(jr.Aggregate, name.partition(".")[2])
+        if is_reducer or (inspect.isfunction(value) and module.startswith("jobrunner.dataset")):
             assert ">>>" in value.__doc__, name
 
 

@@ -19,9 +19,12 @@ from jobrunner.data.formats.lazy_imports import arrow_types
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import nodes
+from jobrunner.dataset.expressions.arguments import parse_type
 from jobrunner.dataset.expressions.tree import (
     Call,
+    Column,
     Expression,
+    FunctionCall,
     KnownColumn,
     columns_in,
     operands_of,
@@ -31,7 +34,7 @@ from jobrunner.dataset.expressions.tree import (
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Ungroup
-from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, topological
+from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, Projection, edges_of, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
@@ -101,6 +104,8 @@ class RecordPlanner:
                 return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
             case nodes.SortNode() | nodes.DistinctNode() | nodes.JoinNode() | nodes.WindowNode():
                 return self._compile_packed(node, inputs, is_ordered)
+            case nodes.AggregateNode() if not self._plan.is_typed(node):
+                return [self._with_result_types(node, self._shuffle(node, inputs[0], is_ordered=is_ordered))]
         if not node.uses[0].shuffles:
             return self.narrow(node, inputs[0])
         return [self._shuffle(node, inputs[0], is_ordered=is_ordered)]
@@ -219,7 +224,8 @@ class RecordPlanner:
         return holder
 
     def _shuffle(self, node: Node, branches: Branches, *, is_ordered: bool) -> Branch:
-        map_side, shuffle, reduce_side = _shuffle_steps(node, self._plan, is_ordered=is_ordered)
+        mark_depth = self.types.mark_depth(node)
+        map_side, shuffle, reduce_side = _shuffle_steps(node, self._plan, is_ordered=is_ordered, mark_depth=mark_depth)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             # A single task needs no sampling to order its keys.
             shuffle = replace(shuffle, partition=None, tasks=1)
@@ -239,6 +245,20 @@ class RecordPlanner:
                 last = grouping.AddArrays(shuffle.combine)
             parents.append(self._stages.close(branch.ending_with(last, node.call)))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
+
+    def _with_result_types(self, node: nodes.AggregateNode, branch: Branch) -> Branch:
+        """Convert the results of aggregates to their declared types, in rows that have no schema to do so."""
+        converted: dict[str, Expression] = {}
+        for name, reducer in node.reducers.items():
+            if reducer.result_type is not None:
+                options = {"type": parse_type(name, reducer.result_type)}
+                shown = type(reducer).__name__
+                converted[name] = FunctionCall("apply", (Column(name),), options, grouping.unchanged, shown)
+
+        if not converted:
+            return branch
+        projection = ProjectFields(Projection(converted), "aggregate", marks_floats=self.types.has_marks(node))
+        return self.in_chunks(branch, None).then(projection)
 
     def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
         from jobrunner.dataset.tables.exchange import ByRandomKey
@@ -280,7 +300,9 @@ def with_read_steps(branch: Branch, *keys: Key) -> Branch:
     return branch
 
 
-def _shuffle_steps(node: Node, plan: ResolvedPlan, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
+def _shuffle_steps(
+    node: Node, plan: ResolvedPlan, *, is_ordered: bool, mark_depth: int
+) -> tuple[Operator, ShuffleOptions, Operator]:
     """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
     by_key = ShuffleOptions(partition=TotalOrder() if is_ordered else None)
     match node:
@@ -290,7 +312,7 @@ def _shuffle_steps(node: Node, plan: ResolvedPlan, *, is_ordered: bool) -> tuple
         case nodes.MapGroupsNode():
             return grouping.ByKey(node.key), by_key, group_caller(node, plan)
     assert isinstance(node, nodes.AggregateNode), node
-    map_side, aggregation, reduce_side = grouping.aggregation_operators(node.key, node.reducers)
+    map_side, aggregation, reduce_side = grouping.aggregation_operators(node.key, node.reducers, mark_depth=mark_depth)
     if not node.key.names:
         return map_side, ShuffleOptions(tasks=1, combine=aggregation), reduce_side
     return map_side, replace(by_key, combine=aggregation), reduce_side

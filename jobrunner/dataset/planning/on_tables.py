@@ -35,7 +35,14 @@ from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records, group_caller
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, plan_reducer
+from jobrunner.dataset.tables.aggregation import (
+    FoldRows,
+    GroupingSpec,
+    MergeGroups,
+    ResultColumn,
+    kernel_for,
+    plan_reducer,
+)
 from jobrunner.dataset.tables.columns import (
     ConformBatches,
     EncodeColumns,
@@ -55,7 +62,6 @@ from jobrunner.dataset.tables.windows import (
     window_operator,
 )
 from jobrunner.dataset.type_rules import key_types, type_of
-from jobrunner.engine.functions.reducers import Count
 
 Types = dict[str, pa.DataType]
 
@@ -121,7 +127,7 @@ class TablePlanner:
             case nodes.UnionNode():
                 return partial(self._concat, node)
             # The result of a key function need not have an Arrow type.
-            case nodes.AggregateNode() if node.key.function is None:
+            case nodes.AggregateNode() if node.key.function is None and all(map(kernel_for, node.reducers.values())):
                 return partial(self._aggregate, node, is_ordered=is_ordered)
             case nodes.MapGroupsNode() if node.key.function is None:
                 return partial(self._map_groups, node, is_ordered=is_ordered)
@@ -417,7 +423,7 @@ class TablePlanner:
             source = None
             if reducer.field is not None:
                 source = self._find_or_add(inputs, expression_of(reducer.field))
-            elif not isinstance(reducer, Count):
+            elif reducer.reads_values:
                 source = self._find_or_add(inputs, struct(*schema.types))
             source_type = type_of(reducer.field, schema)
             field = self._plan.row_schemas[node].arrow.field(name)

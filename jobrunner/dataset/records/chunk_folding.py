@@ -1,6 +1,6 @@
 """The map side of `aggregate` for chunks, which are batches of Python records.
 
-Rows are *folded* (pre-aggregated) in Arrow if each field has one simple type.
+Rows are *folded* (pre-aggregated) in Arrow if each field has one simple type, and each reducer has a kernel.
 Tasks may see different types, so their partial results are merged as Python values, like all other rows.
 """
 
@@ -19,6 +19,7 @@ from jobrunner.dataset.records.folds import ROWS_PER_GROUP_MIN, AggregateField, 
 from jobrunner.dataset.records.key_columns import canonical_keys
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn
 from jobrunner.dataset.tables import folding
+from jobrunner.dataset.tables.aggregation import ColumnKernel, Fold, kernel_for
 from jobrunner.dataset.tables.batches import concatenated, piece_bytes, take
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 
@@ -36,7 +37,8 @@ class ChunkFolder:
         self._buffered: list[pa.RecordBatch] = []
         self._buffered_rows = self._buffered_bytes = 0
         self._rows_max = BATCH_ROWS
-        self._should_fold = True
+        self._kernels = [kernel for result in results if (kernel := kernel_for(result.reducer))]
+        self._should_fold = len(self._kernels) == len(results)
 
     def pairs(self, chunks: Iterator[Chunk]) -> Iterator[Iterable[Pair]]:
         keys = ChunkEvaluator(self._key.method, list(map(expression_of, self._key.fields)))
@@ -63,8 +65,8 @@ class ChunkFolder:
         if not all(array is not None and is_comparable(array.type) for array in arrays):
             return None
         batch = batch_of({str(number): array for number, array in enumerate(arrays)}, rows)
-        for result in self._results:
-            if result.field and not _can_fold(result.kind, batch.column(self._key_count + result.column).type):
+        for result, kernel in zip(self._results, self._kernels, strict=True):
+            if result.field and not _can_fold(kernel.fold, batch.column(self._key_count + result.column).type):
                 return None
         return batch
 
@@ -83,9 +85,9 @@ class ChunkFolder:
         self._rows_max = _BUFFERED_ROWS_MAX
 
         partials = []
-        for result in self._results:
+        for result, kernel in zip(self._results, self._kernels, strict=True):
             column = batch.column(self._key_count + result.column) if result.field else None
-            partials.append(_partials(result.kind, column, groups))
+            partials.append(_partials(kernel, column, groups))
         keys = self._keys(_columns_of(take(batch, groups.first_rows)), count)
         return zip(keys, map(Partials, _zip_columns(partials, count, is_tuple=True)), strict=True)
 
@@ -111,26 +113,26 @@ def _zip_columns(columns: Sequence[Sequence[Any]], rows: int, *, is_tuple: bool)
     return columns[0]
 
 
-def _can_fold(reducer: str, data_type: pa.DataType) -> bool:
+def _can_fold(fold: Fold, data_type: pa.DataType) -> bool:
     is_number = pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_null(data_type)
-    if reducer in ("Min", "Max"):
+    if fold in ("min", "max"):
         return bool(is_number or data_type in (pa.string(), pa.date32(), pa.timestamp("us")))
-    return reducer in ("Count", "First") or (reducer in ("Sum", "Mean") and is_number)
+    return fold in ("count", "first") or (fold == "sum" and is_number)
 
 
-def _partials(reducer: str, column: pa.Array | None, groups: Groups) -> list[tuple[object, ...]]:
+def _partials(kernel: ColumnKernel, column: pa.Array | None, groups: Groups) -> list[tuple[object, ...]]:
     """Return one reducer's partial result for each group, as a tuple of one item, or () if there is none."""
     counts = python_values(folding.count(column, groups))
-    if column is None or reducer == "Count":
+    if column is None or kernel.fold == "count":
         return list(zip(counts))
-    if reducer == "First":
+    if kernel.fold == "first":
         return list(zip(ArrowColumn([column]).take(groups.first_rows).values()))
-    if reducer in ("Min", "Max"):
-        states = python_values(folding.min_or_max(column, groups, is_largest=reducer == "Max"))
+    if kernel.fold in ("min", "max"):
+        states = python_values(folding.min_or_max(column, groups, is_largest=kernel.fold == "max"))
     else:
         states = python_values(folding.total(column, groups, folding.sum_type(column.type)))
         if pa.types.is_integer(column.type):
             states = [int(total or 0) for total in states]
-        if reducer == "Mean":
+        if kernel.is_mean:
             states = list(zip(states, counts, strict=True))
     return [(state,) if count else () for state, count in zip(states, counts, strict=True)]

@@ -69,21 +69,21 @@ def marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> Ite
     return (reduce(marked_at, nested_paths, _marked(record, names)) for record in records)
 
 
-def _unmarked(value: Any, depth: int) -> Any:
+def unmarked_value(value: Any, depth: int) -> Any:
     if depth and type(value) is dict:
-        return {name: _unmarked(item, depth - 1) for name, item in value.items()}
+        return {name: unmarked_value(item, depth - 1) for name, item in value.items()}
     if depth and type(value) in (list, tuple) and not _MAY_HOLD_MARKS.isdisjoint(map(type, value)):
-        return type(value)(_unmarked(item, depth) for item in value)
+        return type(value)(unmarked_value(item, depth) for item in value)
     return float(value) if type(value) is Float32 else value
 
 
 def unmarked_record(record: object, depth: int) -> object:
     """Return a record with ordinary floats. `depth` is the length of the longest path to a mark."""
     if type(record) is dict and (depth > 1 or Float32 in map(type, record.values())):
-        return _unmarked(record, depth)
+        return unmarked_value(record, depth)
 
     # A join gives pairs if the records of one side are not rows.
-    return _unmarked(record, depth) if type(record) is tuple else record
+    return unmarked_value(record, depth) if type(record) is tuple else record
 
 
 def on_unmarked_records(call: Callable[[object], object], depth: int) -> Callable[[object], object]:

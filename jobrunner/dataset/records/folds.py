@@ -1,19 +1,16 @@
 """The reducers of `aggregate`, as folds of Python values.
 
-`fold_of` substitutes another implementation if a reducer relies on special support in the shuffle, or if its result
-would differ from the result for Arrow columns. Map tasks call only `_gather`, which turns values into a partial result.
-A reduce task merges those results one at a time, so `_merge` may spill its state to disk.
+An aggregate is its own fold. A few built-in ones have a variant here, which spills a large group, or agrees with the
+result for Arrow columns. Map tasks call only `fold_values` of these, so their `merge` may spill its state to disk.
 """
 
 from __future__ import annotations
 
-import math
 import os
 import tempfile
 from array import array
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
-from numbers import Real
 from typing import IO, TYPE_CHECKING, Any
 
 import msgspec
@@ -22,6 +19,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, np
 from jobrunner.dataset.keys import are_canonical, as_shuffle_key, with_fixed_offsets, with_original_zones
 from jobrunner.engine.functions import reducers
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.context import task
 from jobrunner.support.errors import Fatal
 from jobrunner.support.system.imports import LazyModule
@@ -50,122 +48,104 @@ class AggregateField(msgspec.Struct, frozen=True):
     """One reducer of an aggregation."""
 
     name: str
-    kind: str  # The name of the reducer's class, such as "Sum".
+    reducer: Aggregate
     field: str  # The `repr` of the field that it reads, or "" if it takes whole records.
-    fold: reducers.BuiltinReducer
+    fold: Aggregate  # The reducer itself, or its variant.
     column: int  # The index of its input among the fields that the map side emits for each record.
     keeps_none: bool  # Whether the reducer receives None values, which are otherwise skipped.
 
-    def value_error(self, key: object, value: object, error: TypeError) -> Fatal:
+    def merged(self, key: object, left: tuple[object, ...], right: tuple[object, ...]) -> tuple[object, ...]:
+        """Merge this reducer's items of two `Partials`. Raises Fatal."""
+        if not left or not right:
+            return left or right
+        try:
+            return (self.fold.merge(left[0], right[0]),)
+        except self.fold.value_errors as error:
+            raise self.value_error(key, right[0], error) from None
+
+    def value_error(self, key: object, value: object, error: Exception) -> Fatal:
+        kind = type(self.reducer).__name__
         fix = ""
         is_name = self.field.startswith(("'", '"'))
-        if self.kind in ("Sum", "Mean", "Quantile") and isinstance(value, str) and is_name:
+        if isinstance(value, str) and is_name and not _takes_text(self.reducer):
             fix = f'; to read a CSV column as numbers, pass types={{"{self.field[1:-1]}": "int64"}} or "float64"'
         elif not self.field and (row := as_row(value)) is not None:
             example = next(iter(row), "x")
-            fix = f'; name a field, as in {self.kind}(field="{example}")'
+            fix = f'; name a field, as in {kind}(field="{example}")'
         shown = f"{value!r:.200} of type {type(value).__name__}, in the group {with_original_zones(key)!r:.200}"
-        return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {shown}: {error}{fix}")
+        return Fatal(f"aggregate: {self.name}={kind}({self.field}) cannot take {shown}: {error}{fix}")
 
 
-def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
-    """Return the fold for a reducer. It omits the reducer's `field`, because that may contain a user's function."""
-    if isinstance(reducer, reducers.Collect):
-        return _CollectFold()
-    if isinstance(reducer, reducers.Distinct):
-        return _DistinctSet()
-    if isinstance(reducer, reducers.Mean):
-        return _FloatMean()
-    if isinstance(reducer, reducers.Quantile):
-        return _QuantileFold(float(reducer.q))
-    if isinstance(reducer, reducers.TopK):
-        return _CompareAsInstants(reducers.TopK(reducer.count))
-    if isinstance(reducer, reducers.Min | reducers.Max):
-        return _CompareAsInstants(type(reducer)())
-    return type(reducer)()
+def _takes_text(reducer: Aggregate) -> bool:
+    try:
+        reducer.start("")
+    except reducer.value_errors:
+        return False
+    return True
 
 
-def empty_result(fold: reducers.BuiltinReducer) -> object:
-    if isinstance(fold, _CompareAsInstants):
-        fold = fold.inner
-    if isinstance(fold, reducers.Count | _DistinctSet):
-        return 0
-    if isinstance(fold, reducers.TopK | _CollectFold):
-        return []
-    return None
+def fold_of(reducer: Aggregate) -> Aggregate:
+    """Return the variant of an aggregate that datasets use, which for most is the aggregate itself."""
+    variants: dict[type[Aggregate], type[Aggregate]] = {
+        reducers.Mean: _FloatMean,
+        reducers.Min: _InstantMin,
+        reducers.Max: _InstantMax,
+        reducers.TopK: _InstantTopK,
+        reducers.Quantile: _SpillingQuantile,
+        reducers.Distinct: _SpillingDistinct,
+    }
+    variant = variants.get(type(reducer))
+    return reducer if variant is None else variant(**vars(reducer))
 
 
-class _CollectFold(reducers.BuiltinReducer, frozen=True):
-    def _gather(self, values: list[object]) -> list[object]:
-        return list(values)
-
-    def _merge(self, left: list[object], right: list[object]) -> list[object]:
-        left += right
-        return left
-
-
-class _FloatMean(reducers.Mean, frozen=True):
-    def _finish(self, partial: Any) -> Any:
-        total, count = partial
+class _FloatMean(reducers.Mean):
+    def finish(self, state: Any) -> Any:
+        total, count = state
         if type(total) is int or type(total) is Decimal:
             return float(total) / count
-        return super()._finish(partial)
+        return super().finish(state)
 
 
-class _CompareAsInstants(reducers.BuiltinReducer, frozen=True):
-    """A wrapper that makes Min, Max or TopK compare times with a zone as instants."""
+class _CompareAsInstants(Aggregate):
+    """A mixin that compares times with a zone as instants."""
 
-    inner: reducers.BuiltinReducer
-
-    def _gather(self, values: list[object]) -> object:
+    def fold_values(self, values: list[object]) -> Any:
         if not are_canonical(values):
             # Python compares by wall clock, which repeats after DST.
             values = list(map(with_fixed_offsets, values))
-        return self.inner._gather(values)
+        return super().fold_values(values)
 
-    def _merge(self, left: object, right: object) -> object:
-        return self.inner._merge(left, right)
+    def finish(self, state: Any) -> object:
+        return with_original_zones(state)
 
-    def _finish(self, partial: Any) -> object:
-        if isinstance(self.inner, reducers.TopK):
-            return list(map(with_original_zones, partial))
-        return with_original_zones(partial)
+
+class _InstantMin(_CompareAsInstants, reducers.Min):
+    pass
+
+
+class _InstantMax(_CompareAsInstants, reducers.Max):
+    pass
+
+
+class _InstantTopK(_CompareAsInstants, reducers.TopK):
+    def finish(self, state: list[object]) -> list[object]:
+        return list(map(with_original_zones, state))
 
 
 # --- Quantile --------------------------------------------------------------------------------------------------------
 
 
-class _QuantileFold(reducers.BuiltinReducer, frozen=True):
-    """Quantile(). A partial result holds all values except NaN, as the bytes of a float64 array."""
-
-    q: float
-
-    def _gather(self, values: list[Any]) -> bytes:
-        for value_type in set(map(type, values)):
-            if value_type is bool or not issubclass(value_type, Real | Decimal) or value_type.__name__ == "timedelta64":
-                raise TypeError("a quantile needs numbers")
-        # The sum turns -0.0 into 0.0.
-        numbers = [number + 0.0 for number in map(float, values) if number == number]
-        return array("d", numbers).tobytes()
-
-    def _merge(self, left: bytes | _SpillingNumbers, right: bytes) -> _SpillingNumbers:
+class _SpillingQuantile(reducers.Quantile):
+    def merge(self, left: bytes | _SpillingNumbers, right: bytes) -> _SpillingNumbers:
         if isinstance(left, bytes):
             left = _SpillingNumbers(left)
         left.add(right)
         return left
 
-    def _finish(self, partial: bytes | _SpillingNumbers) -> float:
-        if isinstance(partial, bytes):
-            partial = _SpillingNumbers(partial)
-        if not partial.count:
-            return math.nan
-        position = self.q * (partial.count - 1)
-        rank = math.floor(position)
-        fraction = position - rank
-        low, high = partial.select([rank, math.ceil(position)])
-        if fraction == 0 or low == high:
-            return low
-        return low + (high - low) * fraction
+    def finish(self, state: bytes | _SpillingNumbers) -> float:
+        if isinstance(state, bytes):
+            return super().finish(state)
+        return self._interpolate(state.count, state.select)
 
 
 class _SpillingNumbers:
@@ -216,26 +196,26 @@ def _select_in_file(file: IO[bytes], ranks: list[int]) -> Iterator[float]:
 # --- Distinct --------------------------------------------------------------------------------------------------------
 
 
-class _DistinctSet(reducers.BuiltinReducer, frozen=True):
-    """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
+class _SpillingDistinct(reducers.Distinct):
+    """A state is a list of encoded values, because a pickled set differs between processes."""
 
-    def _gather(self, values: list[object]) -> list[bytes]:
+    def fold_values(self, values: list[object]) -> list[bytes]:
         keys = dict.fromkeys(values) if {str, int}.issuperset(map(type, values)) else map(as_shuffle_key, values)
         try:
             return list(dict.fromkeys(map(key_encoding.encode_key, keys)))
         except key_encoding.UnsupportedKey as error:
             raise TypeError(str(error)) from error
 
-    def _merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
+    def merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
         if not isinstance(left, _SpillingSet):
             left = _SpillingSet(left)
         left.update(right)
         return left
 
-    def _finish(self, partial: list[bytes] | _SpillingSet) -> int:
-        if isinstance(partial, _SpillingSet):
-            return partial.count()
-        return len(partial)
+    def finish(self, state: list[bytes] | _SpillingSet) -> int:
+        if isinstance(state, _SpillingSet):
+            return state.count()
+        return len(state)
 
 
 class _SpillingSet:

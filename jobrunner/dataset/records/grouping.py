@@ -18,14 +18,19 @@ from jobrunner.dataset import operators
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, sort_encoder, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
-from jobrunner.dataset.records.folds import ROWS_PER_GROUP_MIN, AggregateField, Partials, empty_result, fold_of
+from jobrunner.dataset.records.float_marks import unmarked_value
+from jobrunner.dataset.records.folds import ROWS_PER_GROUP_MIN, AggregateField, Partials, fold_of
 from jobrunner.dataset.records.key_families import check_families, families_in, family_bits
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
+from jobrunner.engine.functions.aggregate import Aggregate, without_field
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
-from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_rejected_value
+from jobrunner.engine.functions.reducers import (
+    first_rejected_value,
+    is_built_in_reducer,
+)
 from jobrunner.engine.functions.timing import timed_as_input
-from jobrunner.engine.functions.traits import FunctionTraits
+from jobrunner.engine.functions.traits import FunctionTraits, user_functions
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
 from jobrunner.support.errors import Fatal
@@ -144,38 +149,47 @@ def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> 
 
 
 def aggregation_operators(
-    key: Key, reducers: Mapping[str, Reducer]
+    key: Key, reducers: Mapping[str, Aggregate], *, mark_depth: int = 0
 ) -> tuple["Project", "Aggregation", "FinishAggregation"]:
     """Return the operator before the shuffle, the combine function, and the operator after it.
 
     A key without fields and without a function needs a single reduce task.
     """
     fields: list[Field] = []
-    results = []
+    results: list[AggregateField] = []
+    custom = []
     for name, reducer in reducers.items():
         field = parse_field(reducer.field)
         # Count() can use any column, since each has one value per record.
         column = 0
-        if field is not None or not isinstance(reducer, Count):
+        if reducer.reads_values:
             column = _column_for(field, fields)
 
         shown_field = ""
         if field is not None:
             shown_field = repr(field)
+
+        if is_built_in_reducer(reducer):
+            # The field may contain a user's function, which only the map side needs.
+            shipped = without_field(reducer)
+        else:
+            shipped = reducer
+            custom.append(len(results))
+
         result = AggregateField(
             name=name,
-            kind=type(reducer).__name__,
+            reducer=shipped,
             field=shown_field,
-            fold=fold_of(reducer),
+            fold=fold_of(shipped),
             column=column,
-            keeps_none=field is None or isinstance(reducer, First | Collect),
+            keeps_none=not reducer.skips_none,
         )
         results.append(result)
 
     inputs = None
     if fields:
         inputs = Key("aggregate", tuple(fields), is_tuple=len(fields) > 1)
-    aggregation = Aggregation(tuple(results), has_tuples=len(fields) > 1)
+    aggregation = Aggregation(tuple(results), has_tuples=len(fields) > 1, custom=tuple(custom), mark_depth=mark_depth)
     return Project(key, inputs), aggregation, FinishAggregation(aggregation, key.names, key.is_tuple)
 
 
@@ -251,8 +265,12 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     results: tuple[AggregateField, ...]
     has_tuples: bool  # True if each value from `Project` is a tuple of several fields.
+    custom: tuple[int, ...]  # The positions of the user's own aggregates in `results`.
+    mark_depth: int  # How deep the marks lie that those must not see. See `known_types.py`.
 
-    __jobrunner__ = FunctionTraits(functions=())  # Tells the runtime that this is not user code.
+    @property
+    def __jobrunner__(self) -> FunctionTraits:
+        return FunctionTraits(functions=tuple(self.results[number].fold for number in self.custom))
 
     @property
     def __name__(self) -> str:
@@ -261,14 +279,42 @@ class Aggregation(msgspec.Struct, frozen=True):
     @property
     def may_add_arrays(self) -> bool:
         """Whether a reducer adds values, and no partial result grows with their number."""
-        kinds = {result.kind for result in self.results}
-        return not kinds.isdisjoint({"Sum", "Mean"}) and kinds.isdisjoint({"Collect", "Distinct", "Quantile", "TopK"})
+        folds = [result.fold for result in self.results]
+        return any(fold.adds_values for fold in folds) and not any(fold.state_may_grow for fold in folds)
 
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[operators.Pair]:
         rest = iter(values)
         first_values = list(islice(rest, ROWS_PER_GROUP_MIN))
-        is_small = len(first_values) < ROWS_PER_GROUP_MIN
-        return zip(repeat(key), first_values if is_small else self._as_partials(key, chain(first_values, rest)))
+        if len(first_values) < ROWS_PER_GROUP_MIN:
+            return zip(repeat(key), first_values)
+
+        all_partials = self._as_partials(key, chain(first_values, rest))
+        if self.custom:
+            all_partials = self._with_custom_states_last(key, all_partials)
+        return zip(repeat(key), all_partials)
+
+    def _with_custom_states_last(self, key: object, all_partials: Iterator[Partials]) -> Iterator[Partials]:
+        """Merge the states of the user's aggregates, which may be large, and serialize them in the last item."""
+        previous = next(all_partials)
+        for partials in all_partials:
+            for number in self.custom:
+                partials[number] = self.results[number].merged(key, previous[number], partials[number])
+                previous[number] = ()
+            if any(previous):
+                yield previous
+            previous = partials
+
+        for number in self.custom:
+            previous[number] = tuple(self.results[number].fold.serialize(state) for state in previous[number])
+        yield previous
+
+    def _deserialized(self, all_partials: Iterator[Partials]) -> Iterator[Partials]:
+        for partials in all_partials:
+            # The caller may hold many serialized states, and must not keep their larger forms alive.
+            restored = Partials(partials)
+            for number in self.custom:
+                restored[number] = tuple(self.results[number].fold.deserialize(data) for data in partials[number])
+            yield restored
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
@@ -279,14 +325,16 @@ class Aggregation(msgspec.Struct, frozen=True):
         final_values = []
         for result, partial in zip(self.results, total, strict=True):
             if partial:
-                final_values.append(result.fold._finish(*partial))
+                final_values.append(result.fold.finish(*partial))
             else:
-                final_values.append(empty_result(result.fold))
+                final_values.append(result.fold.empty_result())
         return final_values
 
     def _as_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
         for are_combined, run in groupby(values, Partials.__instancecheck__):
-            if are_combined:
+            if are_combined and self.custom:
+                yield from self._deserialized(run)
+            elif are_combined:
                 yield from run
             else:
                 yield from self._gather_in_chunks(key, run)
@@ -302,27 +350,23 @@ class Aggregation(msgspec.Struct, frozen=True):
             column = values
             if self.has_tuples:
                 column = list(map(itemgetter(result.column), values))
-            if result.field:
+            if self.mark_depth and not is_built_in_reducer(result.fold):
+                column = [unmarked_value(value, self.mark_depth) for value in column]
+            if result.field or not result.keeps_none:
                 column = _field_values(column, keeps_none=result.keeps_none)
             if not column:
                 partials.append(())
                 continue
             try:
-                partials.append((result.fold._gather(column),))
-            except TypeError as error:
-                raise result.value_error(key, first_rejected_value(column, result.fold._gather), error) from None
+                partials.append((result.fold.fold_values(column),))
+            except result.fold.value_errors as error:
+                raise result.value_error(key, first_rejected_value(column, result.fold.fold_values), error) from None
         return partials
 
     def merge(self, key: object, left: Partials, right: Partials) -> None:
         """Add `right` to `left`. Raises Fatal."""
         for number, result in enumerate(self.results):
-            if left[number] and right[number]:
-                try:
-                    left[number] = (result.fold._merge(*left[number], *right[number]),)
-                except TypeError as error:
-                    raise result.value_error(key, right[number][0], error) from None
-            elif right[number]:
-                left[number] = right[number]
+            left[number] = result.merged(key, left[number], right[number])
 
 
 def _field_values(values: list[object], *, keeps_none: bool) -> list[object]:
@@ -354,7 +398,7 @@ class AddArrays(operators.Operator, frozen=True):
         from jobrunner.engine.functions.keys import encode_key
 
         groups: dict[bytes, tuple[object, Partials]] = {}
-        only_adds = all(result.kind in ("Sum", "Mean", "Count") for result in self.aggregation.results)
+        only_adds = not any(result.fold.chooses_value for result in self.aggregation.results)
         size = 0
         for key, value in pairs:
             # A sum of arrays starts with a copy anyway.
@@ -386,6 +430,10 @@ class FinishAggregation(operators.Operator, frozen=True):
     key_names: tuple[str, ...]
     is_tuple: bool
 
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return user_functions(self.aggregation)
+
     def run(self, items: Iterator[operators.Group]) -> Iterator[dict[str, object]]:
         names = (*self.key_names, *(result.name for result in self.aggregation.results))
         reduce = self.aggregation.reduce
@@ -399,3 +447,8 @@ class FinishAggregation(operators.Operator, frozen=True):
             else:
                 row = (with_original_zones(key), *reduce(key, values))
             yield dict(zip(names, row, strict=True))
+
+
+def unchanged(result: object) -> object:
+    """Return an aggregate's result, so that `apply` converts it to the declared type."""
+    return result

@@ -56,6 +56,7 @@ from jobrunner.dataset.tables.exchange import LEVELS_MAX, EdgeBatches, bucket_co
 from jobrunner.dataset.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
 from jobrunner.dataset.tables.sorting import sorted_batches, with_group_starts
 from jobrunner.engine.functions import reducers
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.errors import Fatal
 
@@ -144,36 +145,52 @@ class ResultColumn(msgspec.Struct, frozen=True):
         return self.state, self.count
 
 
+class ColumnKernel(msgspec.Struct, frozen=True):
+    """How to compute an aggregate on columns, instead of with its own methods."""
+
+    fold: Fold
+    is_mean: bool = False  # The result of the fold is divided by the number of values.
+    parameter: str = ""  # The attribute of the aggregate that is the fold's argument.
+
+
+KERNELS: dict[type[Aggregate], ColumnKernel] = {
+    reducers.Count: ColumnKernel("count"),
+    reducers.Sum: ColumnKernel("sum"),
+    reducers.Mean: ColumnKernel("sum", is_mean=True),
+    reducers.Std: ColumnKernel("moments"),
+    reducers.Min: ColumnKernel("min"),
+    reducers.Max: ColumnKernel("max"),
+    reducers.First: ColumnKernel("first"),
+    reducers.Collect: ColumnKernel("list"),
+    reducers.TopK: ColumnKernel("top", parameter="count"),
+    reducers.Distinct: ColumnKernel("distinct"),
+    reducers.Quantile: ColumnKernel("quantile", parameter="q"),
+}
+
+
+def kernel_for(reducer: Aggregate) -> ColumnKernel | None:
+    """Return an aggregate's kernel, or None if it needs Python values."""
+    return KERNELS.get(type(reducer))
+
+
 def plan_reducer(
-    reducer: reducers.Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field, shown: str
+    reducer: Aggregate, *, source: str | None, source_type: pa.DataType, result: pa.Field, shown: str
 ) -> ResultColumn:
     """Return how to compute a reducer of the column `source`. Messages call it `shown`."""
-    folds: dict[type, Fold] = {
-        reducers.Count: "count",
-        reducers.Min: "min",
-        reducers.Max: "max",
-        reducers.First: "first",
-        reducers.Collect: "list",
-        reducers.Distinct: "distinct",
-    }
+    # If all values are null, the first one is the result.
+    kernel = ColumnKernel("first") if pa.types.is_null(result.type) else kernel_for(reducer)
+    assert kernel is not None, reducer
 
-    if pa.types.is_null(result.type):
-        # All values are null, so the first one is the result.
-        reducer = reducers.First()
-    match reducer:
-        case reducers.Sum() | reducers.Mean():
-            state = StateColumn("sum", source, folding.sum_type(source_type))
-        case reducers.Std():
-            state = StateColumn("moments", source, folding.MOMENTS)
-        case reducers.TopK():
-            state = StateColumn("top", source, result.type, reducer.count)
-        case reducers.Quantile():
-            state = StateColumn("quantile", source, result.type, float(reducer.q))
-        case _:
-            state = StateColumn(folds[type(reducer)], source, result.type)
+    state_type = result.type
+    if kernel.fold == "sum":
+        state_type = folding.sum_type(source_type)
+    elif kernel.fold == "moments":
+        state_type = folding.MOMENTS
+    argument = getattr(reducer, kernel.parameter) if kernel.parameter else 0
+    state = StateColumn(kernel.fold, source, state_type, argument)
 
     count = None
-    if isinstance(reducer, reducers.Mean):
+    if kernel.is_mean:
         count = StateColumn("count", source, pa.int64())
     unit = getattr(value_type(source_type), "unit", "")
     return ResultColumn(result.name, result.type, state, count, shown=shown, unit=unit)
@@ -502,7 +519,7 @@ class _OpenGroup:
 
 def _interpolation_rows(sizes: Integers, fraction: float) -> tuple[Integers, Integers, Floats]:
     """Return the rows just below and above each group's quantile, and the weight for interpolating between them."""
-    positions = fraction * (sizes - 1)
+    positions = float(fraction) * (sizes - 1)
     low_rows = positions.astype(np.int64)
     return low_rows, np.minimum(low_rows + 1, sizes - 1), positions - low_rows
 

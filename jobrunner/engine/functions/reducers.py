@@ -1,21 +1,13 @@
-"""Built-in reducers: Sum, Count, Min, Max, Mean, Std, Distinct, TopK and First.
+"""The built-in reducers. All but Each are aggregates: see `aggregate.py`.
 
-These fold values incrementally, so a fold can be suspended and resumed at any point:
-
-    _first(value)        partial result for one mapped value
-    _merge(left, right)  combination of two partial results; `left` is from earlier rows
-    _finish(partial)     final result
-
-Collect and Each do not fold, and are called once per key instead. In `Dataset` aggregations, all but Each take a field
-name or an expression, and there is also Quantile.
-
-kernels/fold.py implements the same folds on whole columns. Values that columns cannot represent, such as ints beyond 64
-bits or Decimals, are folded here.
+The folds here define the results, and take any Python values, such as ints beyond 64 bits. Most also have kernels for
+whole columns: `shuffle/kernels/fold.py` for jobs, and `dataset/tables/aggregation.py` for datasets.
 
 Clients import this module early, so it must not import pyarrow or numpy.
 """
 
 import math
+from array import array
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,20 +15,24 @@ from dataclasses import fields, is_dataclass
 from datetime import date, datetime, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation, localcontext
 from functools import lru_cache, reduce
-from itertools import chain
+from itertools import chain, islice
 from numbers import Integral, Number, Real
 from operator import ne
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from jobrunner.engine.functions.aggregate import Aggregate, FieldExpression
 from jobrunner.support import window_hook
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import SpecError, TaskError
-from jobrunner.support.expression_advice import POLARS_STANDS_ALONE
+from jobrunner.support.system.imports import LazyModule, pa
 
 if TYPE_CHECKING:
+    from jobrunner.data.columns import types as arrow_types
     from jobrunner.dataset.expressions import tree
+else:
+    arrow_types = LazyModule("jobrunner.data.columns.types")
 
 _NAN = float("nan")
 _TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes, date, datetime})
@@ -52,6 +48,9 @@ _WIDE_TYPES = {"b": ("int64", 8), "i": ("int64", 8), "u": ("int64", 8), "f": ("f
 # `contains_nan` searches no deeper than this, because values may be cyclic.
 _DEPTH_MAX = 16
 
+# The number of values of a group that `fold_group` holds at once.
+_CHUNK_VALUES = 4_096
+
 # Minimum precision for a mean of Decimals, as in Python's default context.
 _MEAN_DIGITS_MIN = 28
 
@@ -63,94 +62,62 @@ class BadValue(TaskError):
     """A value that cannot be pickled, or that a reducer rejects (fields: `reducer`, and `key` as a repr)."""
 
 
-class FieldExpression(Protocol):
-    """A dataset expression. This is a protocol because `engine` may not import `dataset`."""
+def bad_value(reducer: Aggregate, *, key: object, value: object, error: Exception) -> BadValue:
+    """Return the error for a value that a job's reducer has rejected."""
+    name = type(reducer).__name__
+    shown = f"{value!r:.200} of type {type(value).__name__}"
+    return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
 
-    def is_not_null(self) -> object: ...
+
+def is_built_in_reducer(value: object) -> bool:
+    return isinstance(value, BuiltinReducer | Each)
 
 
-class BuiltinReducer(msgspec.Struct, frozen=True):
-    """A reducer that can combine partial results. Calling it reduces mapped values."""
+class BuiltinReducer(Aggregate):
+    """An aggregate that is not user code. Its attributes are its arguments, and its states can be pickled."""
 
-    def _first(self, value: Any) -> Any:
-        """Return the partial result for one mapped value. Raises TypeError for an unsupported value."""
-        return value
+    value_errors = (TypeError,)
 
-    def _merge(self, left: Any, right: Any) -> Any:
-        """Combine two partial results, where `left` is from earlier rows. Raises TypeError."""
-        raise NotImplementedError
+    def __init_subclass__(cls) -> None:
+        # The inherited shortcuts, such as `fold_values`, would bypass the methods of a user's subclass.
+        if not cls.__module__.startswith("jobrunner."):
+            raise SpecError(f"{cls.__name__} cannot extend a built-in reducer; make it a subclass of jr.Aggregate")
 
-    def _fold(self, partials: list[Any]) -> Any:
-        """Combine one or more partial results, in row order. Raises TypeError."""
-        return reduce(self._merge, partials)
+    def __repr__(self) -> str:
+        arguments = [f"{name}={value!r}" for name, value in vars(self).items() if value is not None]
+        return f"{type(self).__name__}({', '.join(arguments)})"
 
-    def _gather(self, values: list[Any]) -> Any:
-        """Return the partial result for one or more mapped values, in row order. Raises TypeError."""
-        return self._fold(list(map(self._first, values)))
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and vars(other) == vars(self)
 
-    def _finish(self, partial: Any) -> Any:
-        return partial
+    def __hash__(self) -> int:
+        return hash(type(self))
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
-        """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
-        refuse_field("reduce", self)
-        total = None
-        has_values = False
-        for value in values:
-            partial = self._start(key, value)
+    @property
+    def skips_none(self) -> bool:
+        return self.field is not None
+
+    def fold_group(self, key: object, values: Iterable[Any]) -> Any:
+        rest = iter(values)
+        states: list[object] = []
+
+        def extended(chunk: list[object]) -> object:
+            state = self.fold_values(chunk)
+            return self.merge(states[0], state) if states else state
+
+        while chunk := list(islice(rest, _CHUNK_VALUES)):
             try:
-                total = self._merge(total, partial) if has_values else partial
-            except TypeError as error:
-                raise self._refuse(key, value, error) from error
-            has_values = True
-        if has_values:
-            yield key, self._finish(total)
-
-    def _start(self, key: object, value: object) -> Any:
-        """Return `_first(value)`. Raises BadValue naming key and value."""
-        try:
-            return self._first(value)
-        except TypeError as error:
-            raise self._refuse(key, value, error) from error
-
-    def _refuse(self, key: object, value: object, error: Exception) -> BadValue:
-        name = type(self).__name__
-        shown = f"{value!r:.200} of type {type(value).__name__}"
-        return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
-
-    if not TYPE_CHECKING:  # A `__getattr__` would slow down every call of a method.
-
-        @property
-        def over(self):
-            """Raise AttributeError, because only a `WindowReducer` is a window function."""
-            fix = "use groupby(key).aggregate(), and join() its result"
-            raise AttributeError(f"only Sum, Count, Mean, Min and Max have over(); for {type(self).__name__}, {fix}")
-
-        def _refuse_as_expression(self, *operands):
-            name = type(self).__name__
-            raise TypeError(
-                f"{name}() is a reducer, not an expression; name its result as in aggregate(x={name}(...)), and "
-                "compute with that column in with_columns()"
-            )
-
-        __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _refuse_as_expression
-        __truediv__ = __rtruediv__ = _refuse_as_expression
+                states = [extended(chunk)]
+            except self.value_errors as error:
+                raise bad_value(self, key=key, value=first_rejected_value(chunk, extended), error=error) from error
+        return states[0]
 
 
-class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
-    """A reducer that, in `Dataset` aggregations, can read a `field` of each row, which is a name or an expression.
-
-    All but First then skip None, as SQL does.
-    """
-
-    field: str | FieldExpression | None = None
-
-    def __post_init__(self) -> None:
-        _check_field(self)
-
-
-class WindowReducer(FieldReducer, frozen=True):
+class WindowReducer(BuiltinReducer):
     """A reducer that is also a window function."""
+
+    depends_on_order = False
+    state_may_grow = False
 
     def over(
         self,
@@ -175,27 +142,17 @@ class WindowReducer(FieldReducer, frozen=True):
         return function.over(partition_by, *more, order_by=order_by, descending=descending)
 
 
-def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
-    if type(reducer.field).__module__.startswith("polars."):
-        raise SpecError(POLARS_STANDS_ALONE)
+def _check_numbers(reducer: Aggregate, value_type: "pa.DataType", *, allows_bools: bool = True) -> None:
+    """Raise TypeError unless a column of this type holds numbers."""
+    value_type = arrow_types.value_type(value_type)
+    family = arrow_types.family(value_type)
+    if family in arrow_types.NUMBERS or pa.types.is_null(value_type) or (allows_bools and value_type == pa.bool_()):
+        return
 
-    is_expression = hasattr(type(reducer.field), "is_not_null")
-    if not (is_expression or isinstance(reducer.field, str | None)):
-        name = type(reducer).__name__
-        raise SpecError(f"{name}() takes the name of one field, an expression, or nothing, not {reducer.field!r:.200}")
-
-
-def refuse_field(keyword: str, reducer: object) -> None:
-    """Raise SpecError if a job's reducer uses a feature that only datasets have: a `field`, or Quantile."""
-    if isinstance(reducer, Quantile):
-        fix = "in a job, use sort_values=True and a reduce function"
-        raise SpecError(f"{keyword}= cannot be {reducer}, which works only in Dataset.aggregate(...); {fix}")
-    if isinstance(reducer, Reducer) and reducer.field is not None:
-        without_field = msgspec.structs.replace(reducer, field=None)
-        raise SpecError(
-            f"{keyword}= cannot be {reducer}, which takes a field name only in Dataset.groupby(...).aggregate(...); "
-            f"yield the field as the value, and use {without_field}"
-        )
+    fix = "cast() it"
+    if family is arrow_types.Family.TEXT and isinstance(reducer.field, str):
+        fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
+    raise TypeError(f"needs numbers, and cannot take values of the type {value_type}; {fix}")
 
 
 def _as_addend(value: Any) -> Any:
@@ -350,7 +307,7 @@ def _sum_values(values: list[Any]) -> Any:
     return reduce(_add, map(_as_addend, values))
 
 
-class Sum(WindowReducer, frozen=True):
+class Sum(WindowReducer):
     """The sum of the values. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ints and Decimals are exact at any size, True counts as 1, and durations give a duration. numpy arrays are added
@@ -362,17 +319,37 @@ class Sum(WindowReducer, frozen=True):
         [{'total': 12}]
     """
 
-    def _first(self, value: object) -> object:
+    adds_values = True
+
+    def start(self, value: object) -> object:
         return _as_addend(value)
 
-    def _merge(self, left: object, right: object) -> object:
+    def merge(self, left: object, right: object) -> object:
         return _add(left, right)
 
-    def _gather(self, values: list[object]) -> object:
+    def fold_values(self, values: list[object]) -> object:
         return _sum_values(values)
 
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        if value_type is None:
+            return None
 
-class Count(WindowReducer, frozen=True):
+        # Keep the null type, because in another run the column may be a duration or a decimal.
+        value_type = arrow_types.value_type(value_type)
+        if pa.types.is_null(value_type) or pa.types.is_duration(value_type):
+            return value_type
+
+        _check_numbers(self, value_type)
+        if pa.types.is_floating(value_type):
+            return pa.float64()
+        if not pa.types.is_decimal(value_type):
+            return pa.int64()
+        if value_type.precision <= arrow_types.DIGITS_MAX:
+            return pa.decimal128(arrow_types.DIGITS_MAX, value_type.scale)
+        return pa.decimal256(arrow_types.WIDE_DIGITS_MAX, value_type.scale)
+
+
+class Count(WindowReducer):
     """The number of records. In a dataset, it skips records whose `field`, a column name or an expression, is None.
 
     In a job, the map function emits bare keys or (key, 1) pairs. Any other pair fails the job, because it could be
@@ -383,14 +360,24 @@ class Count(WindowReducer, frozen=True):
         [{'rows': 2, 'tips': 1}]
     """
 
-    def _first(self, value: object) -> int:
+    def start(self, value: object) -> int:
         return 1
 
-    def _merge(self, left: int, right: int) -> int:
+    def merge(self, left: int, right: int) -> int:
         return left + right
 
-    def _gather(self, values: list[object]) -> int:
+    def fold_values(self, values: list[object]) -> int:
         return len(values)
+
+    @property
+    def reads_values(self) -> bool:
+        return self.field is not None
+
+    def empty_result(self) -> int:
+        return 0
+
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        return pa.int64()
 
 
 def contains_nan(values: list[Any], seen_types: set[type] | None = None) -> bool:
@@ -467,7 +454,29 @@ def _min_or_max(choose: Callable[..., object], values: list[object]) -> object:
     return choose(comparable, key=key, default=values[0])
 
 
-class Min(WindowReducer, frozen=True):
+class _Choice(BuiltinReducer):
+    """A reducer whose result is one of its values."""
+
+    chooses_value = True
+
+    def start(self, value: object) -> object:
+        return value
+
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        return value_type
+
+
+class _Extreme(_Choice, WindowReducer):
+    ranks_values = True
+
+    def merge(self, left: object, right: object) -> object:
+        return self.merge_states([left, right])
+
+    def fold_values(self, values: list[object]) -> object:
+        return self.merge_states(values)
+
+
+class Min(_Extreme):
     """The smallest value. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
@@ -477,16 +486,11 @@ class Min(WindowReducer, frozen=True):
         [{'lowest': 5}]
     """
 
-    def _fold(self, partials: list[object]) -> object:
-        return _min_or_max(min, partials)
-
-    _gather = _fold  # type: ignore[assignment]
-
-    def _merge(self, left: object, right: object) -> object:
-        return self._fold([left, right])
+    def merge_states(self, states: Iterable[object]) -> object:
+        return _min_or_max(min, list(states))
 
 
-class Max(WindowReducer, frozen=True):
+class Max(_Extreme):
     """The largest value. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
@@ -496,16 +500,11 @@ class Max(WindowReducer, frozen=True):
         [{'highest': 7}]
     """
 
-    def _fold(self, partials: list[object]) -> object:
-        return _min_or_max(max, partials)
-
-    _gather = _fold  # type: ignore[assignment]
-
-    def _merge(self, left: object, right: object) -> object:
-        return self._fold([left, right])
+    def merge_states(self, states: Iterable[object]) -> object:
+        return _min_or_max(max, list(states))
 
 
-class Mean(WindowReducer, frozen=True):
+class Mean(WindowReducer):
     """The mean of the values. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     The result is a float for ints and floats, a Fraction for Fractions, and a duration, rounded to microseconds, for
@@ -516,19 +515,21 @@ class Mean(WindowReducer, frozen=True):
         [{'mean': 6.5}]
     """
 
-    def _first(self, value: object) -> tuple[object, int]:
+    adds_values = True
+
+    def start(self, value: object) -> tuple[object, int]:
         return _as_addend(value), 1
 
-    def _merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
+    def merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
         left_total, left_count = left
         right_total, right_count = right
         return _add(left_total, right_total), left_count + right_count
 
-    def _gather(self, values: list[object]) -> tuple[object, int]:
+    def fold_values(self, values: list[object]) -> tuple[object, int]:
         return _sum_values(values), len(values)
 
-    def _finish(self, partial: Any) -> Any:
-        total, count = partial
+    def finish(self, state: Any) -> Any:
+        total, count = state
         if type(total) is Decimal:
             digits = max(_MEAN_DIGITS_MIN, len(total.as_tuple().digits))
             return Context(prec=digits).divide(total, count)
@@ -537,8 +538,20 @@ class Mean(WindowReducer, frozen=True):
             return (total / count).astype("float64")
         return total / count
 
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        if value_type is None:
+            return None
 
-class Std(FieldReducer, frozen=True):
+        value_type = arrow_types.value_type(value_type)
+        if pa.types.is_null(value_type) or value_type == pa.duration("ns"):
+            return value_type
+        if pa.types.is_duration(value_type):
+            return pa.duration("us")
+        _check_numbers(self, value_type)
+        return pa.float64()
+
+
+class Std(BuiltinReducer):
     """The sample standard deviation of the values. In a dataset, it reads `field`, a column name or an expression.
 
     It divides by `n - 1`, so the result is a float, or None for a single value. A dataset skips None. Large values
@@ -549,15 +562,18 @@ class Std(FieldReducer, frozen=True):
         [{'spread': 2.0}]
     """
 
-    def _first(self, value: object) -> tuple[float, ...]:
-        """Return (count, origin, mean - origin, sum of squared deviations). The origin is the first value."""
+    depends_on_order = False
+    state_may_grow = False
+
+    def start(self, value: object) -> tuple[float, ...]:
+        # A state is (count, origin, mean - origin, sum of squared deviations). The origin is the first value.
         number = _as_addend(value)
         if not isinstance(number, Real | Decimal):
             raise TypeError("a standard deviation needs numbers")
         # The product is NaN for an infinity or a NaN.
         return 1, float(number), 0.0, 0.0 * float(number)
 
-    def _merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
+    def merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
         count, origin, mean, squares = left
         right_count, right_origin, right_mean, right_squares = right
         distance = right_origin - origin + right_mean - mean
@@ -565,14 +581,20 @@ class Std(FieldReducer, frozen=True):
         squares += right_squares + distance * distance * count * share
         return count + right_count, origin, mean + distance * share, squares
 
-    def _finish(self, partial: tuple[float, ...]) -> float | None:
-        count, _, _, squares = partial
+    def finish(self, state: tuple[float, ...]) -> float | None:
+        count, _, _, squares = state
         if count == 1:
             return None
         return math.sqrt(squares / (count - 1))
 
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        if value_type is None:
+            return None
+        _check_numbers(self, value_type)
+        return pa.float64()
 
-class Distinct(FieldReducer, frozen=True):
+
+class Distinct(BuiltinReducer):
     """The exact number of distinct values. In a dataset, it reads `field`, a column name or an expression.
 
     Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs. A dataset
@@ -583,22 +605,31 @@ class Distinct(FieldReducer, frozen=True):
         [{'users': 2}]
     """
 
-    def _first(self, value: object) -> frozenset[bytes]:
+    depends_on_order = False
+
+    def start(self, value: object) -> set[bytes]:
         from jobrunner.engine.functions.keys import UnsupportedKey, encode_key  # Lazy, because it imports pyarrow.
 
         try:
-            return frozenset((encode_key(value),))
+            return {encode_key(value)}
         except UnsupportedKey as error:
             raise TypeError(str(error)) from error
 
-    def _merge(self, left: frozenset[bytes], right: frozenset[bytes]) -> frozenset[bytes]:
-        return left | right
+    def merge(self, left: Any, right: Any) -> Any:
+        left |= right
+        return left
 
-    def _finish(self, partial: frozenset[bytes]) -> int:
-        return len(partial)
+    def finish(self, state: Any) -> int:
+        return len(state)
+
+    def empty_result(self) -> int:
+        return 0
+
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        return pa.int64()
 
 
-class First(FieldReducer, frozen=True):
+class First(_Choice):
     """The first value in input order, even if None. In a dataset, it reads `field`, a column name or an expression.
 
     Examples:
@@ -606,11 +637,17 @@ class First(FieldReducer, frozen=True):
         [{'entry': 'home'}]
     """
 
-    def _merge(self, left: object, right: object) -> object:
+    skips_none = False
+    state_may_grow = False
+
+    def merge(self, left: object, right: object) -> object:
         return left
 
+    def fold_values(self, values: list[object]) -> object:
+        return values[0]
 
-class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
+
+class TopK(BuiltinReducer):
     """A list of the `count` largest values in descending order. Ties keep their original order.
 
     In a dataset, it reads `field`, a column name or an expression, and skips None. Values that are or contain a NaN
@@ -621,27 +658,37 @@ class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
         [{'top': [9, 7]}]
     """
 
-    count: int
-    field: str | FieldExpression | None = None
+    depends_on_order = False
+    ranks_values = True
 
-    def __post_init__(self) -> None:
-        if type(self.count) is not int or self.count < 1:
-            raise SpecError(f'TopK() needs an integer count of at least 1, as in TopK(3, "cents"), not {self.count!r}')
-        _check_field(self)
+    def __init__(self, count: int, field: str | FieldExpression | None = None) -> None:
+        if type(count) is not int or count < 1:
+            raise SpecError(f'TopK() needs an integer count of at least 1, as in TopK(3, "cents"), not {count!r}')
+        self.count = count
+        super().__init__(field)
 
-    def _first(self, value: object) -> list[object]:
+    def start(self, value: object) -> list[object]:
         return [value]
 
-    def _gather(self, values: list[object]) -> list[object]:
+    def fold_values(self, values: list[object]) -> list[object]:
+        return self._largest(values)
+
+    def _largest(self, values: list[object]) -> list[object]:
         comparable, key = _comparable(values)
         ordered = sorted(comparable, key=key, reverse=True)  # Stable even in reverse.
         return (ordered or values)[: self.count]
 
-    def _fold(self, partials: list[list[object]]) -> list[object]:
-        return self._gather(list(chain.from_iterable(partials)))
+    def merge_states(self, states: Iterable[list[object]]) -> list[object]:
+        return self._largest(list(chain.from_iterable(states)))
 
-    def _merge(self, left: list[object], right: list[object]) -> list[object]:
-        return self._gather(left + right)
+    def merge(self, left: list[object], right: list[object]) -> list[object]:
+        return self._largest(left + right)
+
+    def empty_result(self) -> list[object]:
+        return []
+
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        return None if value_type is None else pa.list_(value_type)
 
 
 class Each(msgspec.Struct, frozen=True):
@@ -657,7 +704,7 @@ class Each(msgspec.Struct, frozen=True):
         return ((key, value) for value in values)
 
 
-class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+class Collect(BuiltinReducer):
     """A list of all values, including None. In a dataset, it reads `field`, a column name or an expression.
 
     The list is in input order, or sorted if the job sets `sort_values`. It must fit in memory.
@@ -667,16 +714,31 @@ class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         [{'path': ['home', 'cart']}]
     """
 
-    field: str | FieldExpression | None = None
+    skips_none = False
+    # Combining would save no bytes, and `sort_values` needs the single values.
+    combines_in_jobs = False
 
-    def __post_init__(self) -> None:
-        _check_field(self)
+    def start(self, value: object) -> list[object]:
+        return [value]
+
+    def merge(self, left: list[object], right: list[object]) -> list[object]:
+        left += right
+        return left
+
+    def fold_values(self, values: list[object]) -> list[object]:
+        return list(values)
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, list[Any]]]:
         yield key, list(values)
 
+    def empty_result(self) -> list[object]:
+        return []
 
-class Quantile(msgspec.Struct, frozen=True):
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        return None if value_type is None else pa.list_(value_type)
+
+
+class Quantile(BuiltinReducer):
     """The exact quantile `q`, from 0 to 1, of `field`, a column name or an expression. It works only in datasets.
 
     The values must be numbers, and are taken as floats. In ascending order, the result is at the position
@@ -688,17 +750,56 @@ class Quantile(msgspec.Struct, frozen=True):
         [{'median': 6.5}]
     """
 
-    field: str | FieldExpression | None
-    q: float
+    depends_on_order = False
+    ranks_values = True
 
-    def __post_init__(self) -> None:
-        _check_field(self)
-        if isinstance(self.q, bool) or not isinstance(self.q, int | float) or not 0 <= self.q <= 1:
-            raise SpecError(f"Quantile() needs q= to be a number from 0 to 1, such as 0.5, not {self.q!r:.200}")
+    def __init__(self, field: str | FieldExpression | None, q: float) -> None:
+        super().__init__(field)
+        if isinstance(q, bool) or not isinstance(q, int | float) or not 0 <= q <= 1:
+            raise SpecError(f"Quantile() needs q= to be a number from 0 to 1, such as 0.5, not {q!r:.200}")
+        self.q = q
 
+    def start(self, value: object) -> bytes:
+        return self.fold_values([value])
 
-# The reducers of a dataset. Each has a `field`.
-Reducer = FieldReducer | TopK | Collect | Quantile
+    def merge(self, left: Any, right: bytes) -> Any:
+        return left + right
+
+    def fold_values(self, values: list[Any]) -> bytes:
+        for value_type in set(map(type, values)):
+            if value_type is bool or not issubclass(value_type, Real | Decimal) or value_type.__name__ == "timedelta64":
+                raise TypeError("a quantile needs numbers")
+
+        # A state holds all values except NaN, as the bytes of a float64 array. The sum turns -0.0 into 0.0.
+        numbers = [number + 0.0 for number in map(float, values) if number == number]
+        return array("d", numbers).tobytes()
+
+    def finish(self, state: bytes) -> float:
+        ordered = sorted(array("d", state))
+        return self._interpolate(len(ordered), lambda ranks: [ordered[rank] for rank in ranks])
+
+    def _interpolate(self, count: int, select: Callable[[list[int]], list[float]]) -> float:
+        """Return the quantile of `count` numbers. `select` returns those with the given ranks."""
+        if not count:
+            return math.nan
+
+        position = float(self.q) * (count - 1)
+        rank = math.floor(position)
+        fraction = position - rank
+        low, high = select([rank, math.ceil(position)])
+        if fraction == 0 or low == high:
+            return low
+        return low + (high - low) * fraction
+
+    def check_in_job(self, keyword: str) -> None:
+        fix = "in a job, use sort_values=True and a reduce function"
+        raise SpecError(f"{keyword}= cannot be {self}, which works only in Dataset.aggregate(...); {fix}")
+
+    def result_type_for(self, value_type: "pa.DataType | None") -> "pa.DataType | None":
+        if value_type is None:
+            return None
+        _check_numbers(self, value_type, allows_bools=False)
+        return pa.float64()
 
 
 def first_rejected_value(values: list[object], fold: Callable[[list[object]], object]) -> object:

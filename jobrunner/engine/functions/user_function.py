@@ -24,9 +24,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count
+from jobrunner.engine.functions.reducers import Count
 from jobrunner.engine.functions.slot_state import slot_state  # What a job keeps in this process between tasks.
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
@@ -445,7 +446,7 @@ def forward(pair: tuple[Any, Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def combiner_of(stage: "StageFunctions") -> Any:
-    if isinstance(stage.reduce, BuiltinReducer):
+    if is_fold(stage.reduce):
         return stage.reduce
     return stage.combine
 

@@ -23,7 +23,8 @@ from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, output_format
-from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
+from jobrunner.engine.functions.aggregate import is_fold
+from jobrunner.engine.functions.reducers import Distinct, is_built_in_reducer
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
@@ -253,11 +254,6 @@ def label_of(*functions: object) -> str:
     return ", ".join(dict.fromkeys(names))
 
 
-def is_built_in_reducer(value: object) -> bool:
-    """Return whether a value is a built-in reducer, including Collect() and Each(), which are not BuiltinReducers."""
-    return type(value).__module__ == BuiltinReducer.__module__
-
-
 def _connect(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> str:
     """Make a parent, or a copy of it, combine and partition its pairs for `reduce`. Return that stage's name."""
     shuffle = reduce.functions
@@ -309,9 +305,9 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     merging = StageFunctions(reduce=merge_samples)
     stages.append(Stage(range_bounds, merging, parents=samples, tasks=1, label="the choice of key ranges"))
 
-    # The parents have already combined their pairs. Repeat that only for a built-in reducer, which needs no decoding.
+    # The parents have already combined their pairs. Repeat that only for an aggregate, whose states can be merged.
     combine = None
-    if isinstance(reduce.functions.combine, BuiltinReducer):
+    if is_fold(reduce.functions.combine):
         combine = reduce.functions.combine
     partitioning = StageFunctions(RowForwarder(by_range=True), reduce=reducer, combine=combine)
     for parent, name in zip(reduce.parents, ranges, strict=True):

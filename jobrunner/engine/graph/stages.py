@@ -12,8 +12,8 @@ from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.source_kinds import urls_or_default
+from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.protocol.client import EdgeKind
@@ -167,9 +167,9 @@ class Stage(msgspec.Struct, frozen=True):
         return traits_of(self.function).gives == "partitioned"
 
     @property
-    def has_builtin_reducer(self) -> bool:
-        """True for a reduce stage whose partial results can be folded, so that a skewed partition can be split."""
-        return self.is_reduce and isinstance(self.functions.reduce, BuiltinReducer)
+    def merges_states(self) -> bool:
+        """True for a reduce stage whose function is an aggregate that the shuffle applies."""
+        return self.is_reduce and is_fold(self.functions.reduce)
 
     @property
     def has_partitioner(self) -> bool:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from jobrunner.engine.functions.reducers import is_built_in_reducer
 from jobrunner.engine.functions.traits import user_functions
-from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.protocol.client import StageSpec, may_have_fewer_tasks, one_to_one_group
 from jobrunner.protocol.values import BalancingRule

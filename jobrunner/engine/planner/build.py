@@ -424,7 +424,7 @@ class _StagePlanner:
 
     def _side_partitions(self, stage: Stage) -> int:
         """Return the number of tasks that write a stage's named outputs and kept bad records."""
-        if stage.output or stage.has_builtin_reducer:
+        if stage.output or stage.merges_states:
             return 0
         if self._graph.named_outputs.keys() - {FIELDS_OUTPUT}:
             return 1 if stage.is_reduce else self._consumer_tasks(stage)

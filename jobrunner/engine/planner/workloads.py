@@ -7,7 +7,7 @@ import msgspec
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import InputFormat, ScanWork, unwrapped
 from jobrunner.data.formats.source_kinds import MemorySource, QuerySource, scan_work_of
-from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.traits import (
     is_batch,
     is_expensive,
@@ -48,7 +48,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             format = unwrapped(source.format)  # Without any wrapper that selects columns.
             has_unsized_work = isinstance(format.open_source(), MemorySource | QuerySource) or isinstance(format, Files)
             # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
-            combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
+            combines_batches = is_batch(source.map) and is_fold(stage.functions.reduce)
 
             # The programs of Streaming and mrjob need no whole files, because Hadoop may also divide their input.
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
@@ -86,7 +86,7 @@ def shuffles_before_expensive_calls(graph: JobGraph) -> set[str]:
 
 
 def _reduces_without_combiner(functions: StageFunctions) -> bool:
-    if functions.reduce is None or isinstance(functions.reduce, BuiltinReducer):
+    if functions.reduce is None or is_fold(functions.reduce):
         return False
     return functions.combine is None
 

@@ -24,6 +24,7 @@ from jobrunner.engine.functions.pickling import set_pickling_by_value
 from jobrunner.engine.functions.random_numbers import seed_task
 from jobrunner.engine.functions.timing import function_times
 from jobrunner.engine.functions.traits import traits_of
+from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan, decode_plan, with_whole_listing
 from jobrunner.engine.resume.task import opened_files
@@ -253,7 +254,7 @@ def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
         if stage.kind is TaskKind.MAP:
             maps = (code.map, *code.maps)
             with_timeout = maps if plan.input.timeout_s else traits_of(code.map).with_timeout
-            is_stateful = may_leave_state((*maps, code.combine, code.partition), with_timeout=with_timeout)
+            is_stateful = may_leave_state((*maps, combiner_of(code), code.partition), with_timeout=with_timeout)
         else:
             is_stateful = may_leave_state((code.reduce,), with_timeout=traits_of(code.reduce).with_timeout)
         if is_stateful:

@@ -17,7 +17,9 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.context import Task
+from jobrunner.engine.functions.reducers import is_built_in_reducer
 from jobrunner.engine.functions.timing import reporting_fallbacks
 from jobrunner.engine.functions.traits import Gives, traits_of
 from jobrunner.engine.functions.user_function import combiner_of
@@ -102,7 +104,8 @@ def _store(
     runner.bad.store = partial(side.named.write_reserved, BAD_RECORDS)
 
     results = runner.results()
-    if plan.named_outputs and stage.kind is TaskKind.MAP and (code.combine is not None or code.partition is not None):
+    combines = code.combine is not None or (is_fold(code.reduce) and not is_built_in_reducer(code.reduce))
+    if plan.named_outputs and stage.kind is TaskKind.MAP and (combines or code.partition is not None):
         # Combiners and partitioners must not write named outputs.
         results = side.named.allow_only_during(results)
 

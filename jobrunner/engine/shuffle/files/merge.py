@@ -16,8 +16,8 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import numbers_of
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import Zones, encode_ints
-from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.engine.shuffle.files.runs import FileRun, RowsRun, SortedRun, write_partition
 from jobrunner.engine.shuffle.kernels.columns import ENCODED, concat_rows, make_rows, rows_bytes, values_list
@@ -115,7 +115,7 @@ def _take_next_rows(cursors: list[_RunCursor]) -> list[pa.RecordBatch]:
 
 
 def merge_all(
-    runs: Sequence[SortedRun], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
+    runs: Sequence[SortedRun], limits: ShufflePlan, scratch: Path, fold: Aggregate | None = None
 ) -> Iterator[pa.RecordBatch]:
     """Merge any number of runs, writing intermediate passes to `scratch`, which is created on demand.
 
@@ -139,7 +139,7 @@ def merge_all(
     _remove_pass(scratch, level - 1)
 
 
-def _merge_and_fold(runs: Sequence[SortedRun], fold: BuiltinReducer | None) -> Iterator[pa.RecordBatch]:
+def _merge_and_fold(runs: Sequence[SortedRun], fold: Aggregate | None) -> Iterator[pa.RecordBatch]:
     batches = merge_batches(runs)
     if fold is None:
         return batches
@@ -162,7 +162,7 @@ def _groups(runs: Sequence[SortedRun], limits: ShufflePlan) -> Iterator[Sequence
     yield runs[start:]
 
 
-def _write_run(path: Path, group: Sequence[SortedRun], limits: ShufflePlan, fold: BuiltinReducer | None) -> FileRun:
+def _write_run(path: Path, group: Sequence[SortedRun], limits: ShufflePlan, fold: Aggregate | None) -> FileRun:
     with PartitionFile(path) as file:
         write_partition(file, _merge_and_fold(group, fold), limits)
         file.finish()
@@ -176,7 +176,7 @@ def _remove_pass(scratch: Path, level: int) -> None:
         path.unlink()
 
 
-def fold_batches(batches: Iterable[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[pa.RecordBatch]:
+def fold_batches(batches: Iterable[pa.RecordBatch], reducer: Aggregate) -> Iterator[pa.RecordBatch]:
     """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
     # Partial result of the last key, which may continue in the next batch.
     last_row: list[pa.RecordBatch] = []

@@ -11,13 +11,13 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NoPythonValue, cast_bytes, numbers_of, python_values
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import encode_ints, fixed_width
-from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Std, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, encode_values, key_columns, make_rows
-from jobrunner.engine.shuffle.kernels.fold import can_vectorize, fold_rows, gather_rows, with_first_originals
+from jobrunner.engine.shuffle.kernels.fold import fold_rows, kernel_for, with_first_originals
 from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
-from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers
+from jobrunner.engine.shuffle.map_side.buffer import converts_values, partial_column, partial_numbers
 
 _STR_TAG = b"\x06"  # The first byte of an encoded key gives its type.
 _BYTES_TAG = b"\x07"
@@ -61,15 +61,13 @@ def table_pairs(table: object) -> Iterator[tuple[object, object]]:
         yield from zip(_values(keys), _values(values), strict=True)
 
 
-def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.RecordBatch:
+def rows_of(keys: pa.Array, values: pa.Array, reducer: Aggregate | None) -> pa.RecordBatch:
     """Encode two columns as rows, and let any reducer fold (combine) equal keys. Raises UnsupportedKey, BadValue."""
     column = _partial_column_from_arrow(keys, values, reducer)
     if reducer is None:
         return column_keys(keys).with_values(column)
-    if isinstance(reducer, TopK):
-        return gather_rows(column_keys(keys).with_values(column), reducer)
     tag, raw = _raw_text(keys)
-    if tag and can_vectorize(column, reducer):
+    if tag and kernel_for(reducer, column):
         rows = fold_rows(make_rows(raw, column), reducer)
         return make_rows(add_prefix(rows.column("key"), tag), rows.column("value"))
     return fold_rows(column_keys(keys).with_values(column), reducer)
@@ -170,18 +168,18 @@ def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
     return b"", None
 
 
-def _partial_column_from_arrow(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
-    """Return the value column of shuffle rows, with partial results for Sum(), Mean() and Std(). Raises BadValue."""
+def _partial_column_from_arrow(keys: pa.Array, values: pa.Array, reducer: Aggregate | None) -> pa.Array:
+    """Return the value column of shuffle rows, which holds states if there is a reducer. Raises BadValue."""
     data_type = values.type
-    is_additive = isinstance(reducer, Sum | Mean | Std)
+    is_converted = converts_values(reducer)
     if values.null_count == 0:
         fits_int64 = pa.types.is_integer(data_type) and data_type != pa.uint64()
         # The numbers are copied, because user code may own their memory and reuse it.
-        if fits_int64 or (pa.types.is_boolean(data_type) and is_additive):
+        if fits_int64 or (pa.types.is_boolean(data_type) and is_converted):
             return partial_numbers(numbers_of(values.cast(pa.int64())).copy(), reducer)
         if pa.types.is_float64(data_type):
             return partial_numbers(numbers_of(values).copy(), reducer)
-    if not is_additive and (encoded := _encode_natively(values)) is not None:
+    if not is_converted and (encoded := _encode_natively(values)) is not None:
         return encoded
     return partial_column(_values(keys), _values(values), reducer)
 

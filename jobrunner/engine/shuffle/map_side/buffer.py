@@ -12,10 +12,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import date, datetime
-from itertools import chain, count, islice
+from itertools import chain, count, islice, repeat
 from numbers import Integral
 from operator import countOf, itemgetter, length_hint
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 import pyarrow as pa
@@ -30,6 +30,7 @@ from jobrunner.data.columns.object_reuse import (
     is_large,
     item_bytes,
 )
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import (
     DECODABLE,
     KEY_TYPES,
@@ -41,7 +42,7 @@ from jobrunner.engine.functions.keys import (
     split_joined_keys,
 )
 from jobrunner.engine.functions.pickling import NO_LAYOUT, ObjectLayout, RowPickler, layouts, load_rows
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Mean, Std, Sum, contains_nan
+from jobrunner.engine.functions.reducers import Count, bad_value, contains_nan
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import (
     CapturedValues,
@@ -53,12 +54,11 @@ from jobrunner.engine.shuffle.kernels.columns import (
     encode_values,
     key_columns,
     keys_of,
-    mean_column,
     rows_bytes,
     value_column,
     values_list,
 )
-from jobrunner.engine.shuffle.kernels.fold import fold_rows
+from jobrunner.engine.shuffle.kernels.fold import fold_rows, kernel_for
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.kernels.sorting import sort_rows
 
@@ -171,34 +171,41 @@ def _checked_pair(pair: object) -> Any:
     return pair
 
 
+def converts_values(reducer: Aggregate | None) -> TypeGuard[Aggregate]:
+    """Return whether there is a reducer, and its states differ from the values."""
+    return reducer is not None and not reducer.chooses_value
+
+
+def _start(reducer: Aggregate, key: object, value: object) -> object:
+    try:
+        return reducer.start(value)
+    except reducer.value_errors as error:
+        raise bad_value(reducer, key=key, value=value, error=error) from error
+
+
 def partial_column(
-    keys: list[object], values: list[Any], reducer: BuiltinReducer | None, kind: type | None = None
+    keys: list[object], values: list[Any], reducer: Aggregate | None, kind: type | None = None
 ) -> pa.Array:
-    """Return map values as a column. For Sum(), Mean() and Std(), it holds partial results. Raises BadValue.
+    """Return map values as a column. With a reducer, which must have a kernel, it holds states. Raises BadValue.
 
     `keys` is used in error messages. `kind` is the type of all values, if it is known.
     """
-    if not isinstance(reducer, Sum | Mean | Std):
+    if not converts_values(reducer):
         return value_column(values, kind)
     try:
         # Treats bools as ints, as sum() does.
         numbers = np.array(array("q", values))
     except (TypeError, OverflowError):
         if countOf(map(type, values), float) < len(values):
-            return value_column(list(map(reducer._start, keys, values)))  # Turns each value into a partial result.
+            return value_column(list(map(_start, repeat(reducer), keys, values)))
         numbers = np.array(values, np.float64)
     return partial_numbers(numbers, reducer)
 
 
-def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.Array:
+def partial_numbers(numbers: np.ndarray, reducer: Aggregate | None) -> pa.Array:
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
-    if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
-        # Normalizes -0.0 to 0.0, as these reducers do for Python values.
-        numbers += 0.0
-    if isinstance(reducer, Std):
-        return value_column(list(map(reducer._first, numbers.tolist())))
-    if isinstance(reducer, Mean):
-        return mean_column(number_column(numbers))
+    if reducer is not None and (kernel := kernel_for(reducer)):
+        return kernel.start(numbers)
     return number_column(numbers)
 
 
@@ -234,7 +241,7 @@ class _PairChunk:
     it, so the last loop copies or pickles a mutable value before it advances the iterator.
     """
 
-    def __init__(self, first: object, reducer: BuiltinReducer | None, bytes_max: int) -> None:
+    def __init__(self, first: object, reducer: Aggregate | None, bytes_max: int) -> None:
         key, value = _checked_pair(first)
         self.keys: list[Any] = []
         self.are_counts = type(key) is str and type(value) is int and -_INT64_END <= value < _INT64_END
@@ -285,26 +292,24 @@ class _PairChunk:
             return None
 
         self._captured = CapturedValues()
-        if isinstance(self._reducer, Sum | Mean | Std):
-            values = list(map(self._reducer._start, keys, values))
+        if converts_values(self._reducer):
+            values = list(map(_start, repeat(self._reducer), keys, values))
         self._captured.extend(values)
         return chain((pair,), pairs)
 
     def _read_objects(self, pairs: Iterator[Any]) -> Iterator[object]:
         keys = self.keys
-        start = None
-        if isinstance(self._reducer, Sum | Mean | Std):
-            start = self._reducer._start
+        reducer = self._reducer if converts_values(self._reducer) else None
         for pair in pairs:
             if type(pair) is tuple and len(pair) == 2:
                 key, value = pair
             else:
                 key, value = _checked_pair(pair)
             keys.append(key)
-            if start is None:
+            if reducer is None:
                 yield value
             else:
-                yield start(key, value)
+                yield _start(reducer, key, value)
 
     @property
     def step(self) -> int:
@@ -345,8 +350,8 @@ class _PairChunk:
 class PairBuffer:
     """A buffer of pairs, stored as columns."""
 
-    def __init__(self, bytes_max: int, reducer: BuiltinReducer | None = None, *, merges_keys: bool = True) -> None:
-        """`reducer` is the built-in reducer that will fold the values, if any.
+    def __init__(self, bytes_max: int, reducer: Aggregate | None = None, *, merges_keys: bool = True) -> None:
+        """`reducer` is the aggregate whose kernel will fold the values, if any.
 
         With `merges_keys`, a key may be replaced by an earlier key that is equal to it.
         """

@@ -5,10 +5,10 @@
     a function            FunctionCombiner   the pairs that the function yields
     Count()               CountCombiner      (key, count)
     Distinct()            DistinctCombiner   one for each key and distinct value
-    TopK(n)               TopCombiner        (key, its largest values)
-    Sum(), Mean() ...     FoldCombiner       (key, partial result)
+    Sum(), Mean() ...     FoldCombiner       (key, state), from a kernel
+    any other aggregate   PythonCombiner     (key, serialized state)
 
-`combiner_for` selects the class. Separate calls to combine() may emit the same key; built-in reducers fold such rows
+`combiner_for` selects the class. Separate calls to combine() may emit the same key; aggregates fold such rows
 again when they are spilled or merged.
 """
 
@@ -22,19 +22,21 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import binary_scalar, number_column
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import UnsupportedKey
-from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, TopK
-from jobrunner.engine.functions.user_function import BadPair, prepare_function
+from jobrunner.engine.functions.reducers import BadValue, Count, Distinct
+from jobrunner.engine.functions.user_function import BadPair, UserFunction, prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
-from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, with_first_originals
+from jobrunner.engine.shuffle.kernels.fold import fold_rows, kernel_for, with_first_originals
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, sorted_values
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
+from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.engine.shuffle.map_side.batch_rows import CountedKeys, column_keys, distinct_values, rows_of
 from jobrunner.engine.shuffle.map_side.buffer import DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
 from jobrunner.engine.shuffle.timing import phase
 from jobrunner.support.errors import TaskError
 
-Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
+Combine = Aggregate | Callable[[Any, Iterator[Any]], Any]
 
 # After this many rows, a combine function is bypassed unless it has halved their number.
 _EVALUATION_ROWS = 100_000
@@ -48,7 +50,7 @@ def combiner_for(
 ) -> "NullCombiner":
     """Return the combiner for a job's `combine`, with a buffer of `bytes_max`.
 
-    `groups` is the iterator that calls the user's combine function for each key. Built-in reducers do not use it.
+    `groups` is the iterator that calls a combine function, or an aggregate without a kernel, for each key.
     With `merges_keys`, an earlier key may replace an equal one, such as 1 for 1.0.
     """
     match combine:
@@ -56,12 +58,12 @@ def combiner_for(
             return NullCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
         case Count():
             return CountCombiner(KeyOnlyBuffer(bytes_max), combine, bytes_max // 16)
-        case TopK():
-            return TopCombiner(PairBuffer(bytes_max), combine)
         case Distinct():
             return DistinctCombiner(DistinctBuffer(bytes_max), combine)
-        case BuiltinReducer():
+        case Aggregate() if kernel_for(combine):
             return FoldCombiner(PairBuffer(bytes_max, combine), combine)
+        case Aggregate(combines_in_jobs=True):
+            return PythonCombiner(PairBuffer(bytes_max), combine, groups)
     return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, groups, sorts_values=sorts_values)
 
 
@@ -69,7 +71,7 @@ class NullCombiner:
     """A pass-through combiner, and the base class of all others."""
 
     # Folds rows with equal keys in later passes; None if they must not be folded.
-    reducer: BuiltinReducer | None = None
+    reducer: Aggregate | None = None
 
     def __init__(self, buffer: PairBuffer) -> None:
         self._buffer = buffer
@@ -103,11 +105,11 @@ class NullCombiner:
 
 
 class FoldCombiner(NullCombiner):
-    """A combiner that folds rows into one per key with a built-in reducer."""
+    """A combiner that folds rows into one per key with an aggregate's kernel."""
 
-    reducer: BuiltinReducer
+    reducer: Aggregate
 
-    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer) -> None:
+    def __init__(self, buffer: PairBuffer, reducer: Aggregate) -> None:
         super().__init__(buffer)
         self.reducer = reducer
 
@@ -133,17 +135,47 @@ class DistinctCombiner(FoldCombiner):
         return self.combine(column_keys(keys), distinct_values(keys, values))
 
 
-class TopCombiner(FoldCombiner):
-    reducer: TopK
+class PythonCombiner(FoldCombiner):
+    """Buffers values, and folds those of each key with the aggregate's own methods.
+
+    States may be far larger than values, so only one exists at a time, and their rows are produced lazily.
+    """
+
+    def __init__(self, buffer: PairBuffer, reducer: Aggregate, groups: GroupIterator) -> None:
+        super().__init__(buffer, reducer)
+        self._groups = groups
 
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        return [gather_rows(keys.with_values(values), self.reducer)]
+        batches = sorted_chunks(keys.with_values(values), sort_order(keys.encoded))
+        function = UserFunction(repr(self.reducer), self._fold_group, is_plain_generator=True)
+        return _encoded_rows(self._groups.apply(function, batches), self._buffer)
+
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        rows = rows_of(keys, values, None)
+        return self.combine(keys_of(rows), rows.column("value"))
+
+    def _fold_group(self, key: object, values: Iterable[object]) -> Iterator[tuple[object, object]]:
+        try:
+            data = self.reducer.serialize(self.reducer.fold_group(key, values))
+        except Exception as error:
+            error.add_note(f"(in {self.reducer}, at key {key!r:.200})")
+            raise
+        yield key, data
+
+
+def _encoded_rows(pairs: Iterator[object], buffer: PairBuffer) -> Iterator[pa.RecordBatch]:
+    """Pass pairs through an empty buffer, and yield its rows whenever it is full."""
+    assert not buffer.rows
+    while (count := buffer.fill(pairs)) or buffer.rows:
+        if buffer.is_full or not count:
+            keys, values = buffer.take()
+            yield keys.with_values(values)
 
 
 class CountCombiner(FoldCombiner):
     """Counts keys. For Arrow tables, it buffers up to `short_keys_max` keys of at most 8 bytes across calls."""
 
-    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, short_keys_max: int) -> None:
+    def __init__(self, buffer: PairBuffer, reducer: Aggregate, short_keys_max: int) -> None:
         super().__init__(buffer, reducer)
         self._key_counter = CountedKeys(short_keys_max)
 
@@ -191,13 +223,14 @@ class FunctionCombiner(NullCombiner):
 
     def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
         if not self._groups.rows:
-            return super().flush(sample)
+            yield from super().flush(sample)
+            return
+
         self._rows_in += self._groups.rows
-        combined = list(self._rows_from(self._combine_groups))
-        for rows in combined:
+        for rows in self._rows_from(self._combine_groups):
             self._rows_out += len(rows)
             sample(keys_of(rows))
-        return combined
+            yield rows
 
     def _combine_groups(self) -> Iterator[object]:
         keys, lists = self._groups.take()
@@ -216,14 +249,8 @@ class FunctionCombiner(NullCombiner):
         return self._rows_from(self._function.run_close)
 
     def _rows_from(self, emit: Callable[[], Iterable[object]]) -> Iterator[pa.RecordBatch]:
-        assert not self._buffer.rows
         with self._attributing_errors():
-            pairs = iter(emit())
-            output = self._buffer
-            while (count := output.fill(pairs)) or output.rows:
-                if output.is_full or not count:
-                    keys, values = output.take()
-                    yield keys.with_values(values)
+            yield from _encoded_rows(iter(emit()), self._buffer)
 
     @contextmanager
     def _attributing_errors(self) -> Iterator[None]:

@@ -3,7 +3,7 @@
 pairs ─► PairBuffer ─► combiner ─┬─► pending rows ─► sorted spills ─► merge ─► block file
 tables ──────────────► combiner ─┘   (half of the memory)
 
-Rows are pairs encoded as Arrow columns. To fold them is to combine the rows of each key with a built-in reducer.
+Rows are pairs encoded as Arrow columns. To fold them is to combine the rows of each key with an aggregate.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -144,7 +144,7 @@ class MapOutputWriter:
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
-        Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
+        Pass the job's reducer as `combine` if it is a fold. `combine` and `partition_fn` are the user's objects; the
         writer calls their setup() and close(). Keys are partitioned by `range_bounds` (the encoded first key of each
         later reducer) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers do
         not group the pairs, so equal keys such as 1 and 1.0 keep their own forms. `groups` feeds each key's values
@@ -233,8 +233,8 @@ class MapOutputWriter:
         if not self._buffer.rows:
             return
         with phase(self._flush_phase):
-            combined = list(self._combiner.flush(self._heavy_hitters.add))
-        self._accumulate(combined)
+            combined = self._combiner.flush(self._heavy_hitters.add)
+        self._accumulate(phased(self._flush_phase, combined))
 
     def _accumulate(self, batches: Iterable[pa.RecordBatch]) -> None:
         """Add combined rows to the pending ones, and fold or spill these when they exceed their memory budget."""

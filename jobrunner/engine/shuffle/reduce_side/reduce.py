@@ -8,7 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, Each
+from jobrunner.engine.functions.aggregate import Aggregate, defines, is_fold
+from jobrunner.engine.functions.reducers import Count, Distinct, Each
 from jobrunner.engine.functions.user_function import UserFunction, prepare_function
 from jobrunner.engine.shuffle.files.merge import fold_batches, merge_all, sort_group
 from jobrunner.engine.shuffle.files.runs import SortedRun
@@ -20,8 +21,8 @@ from jobrunner.engine.shuffle.kernels.columns import (
     rows_bytes,
     values_list,
 )
-from jobrunner.engine.shuffle.kernels.fold import can_vectorize, count_distinct, fold_rows, fold_sorted
-from jobrunner.engine.shuffle.kernels.groups import GroupIterator, with_first_keys
+from jobrunner.engine.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorted, kernel_for
+from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, with_first_keys
 from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.support.spec.plan_values import ShufflePlan
 
@@ -33,21 +34,21 @@ def reduce_partition(
 ) -> Iterator[Any]:
     """Yield the output pairs of one reducer.
 
-    `runs` must be in map order. `scratch` is a directory for multi-pass merges. With a built-in reducer, the
-    runs must contain its partial results, so the maps must have used it as their combiner.
+    `runs` must be in map order. `scratch` is a directory for multi-pass merges. With an aggregate, the
+    runs must contain its states, so the maps must have used it as their combiner.
 
     Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key, unless it is a
     stage function, which is called once with all of the task's input.
 
     Raises CorruptData, BadValue, BadResult, and propagates exceptions from user code.
     """
-    if isinstance(reducer, BuiltinReducer):
-        return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
+    groups = groups or GroupIterator()
+    if is_fold(reducer):
+        return _finish(_folded_runs(runs, reducer, limits, scratch), reducer, groups)
     function = prepare_function(reducer, "reduce")
     sorter = None
     if limits.sort_values:
         sorter = partial(sort_group, limits, scratch)
-    groups = groups or GroupIterator()
     batches = merge_all(runs, limits, scratch)
     if not function.traits.is_stage_function:
         results = groups.apply(function, batches, sorter)
@@ -59,10 +60,10 @@ def reduce_partition(
 
 
 def reduce_rows(
-    runs: Sequence[SortedRun], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
+    runs: Sequence[SortedRun], reducer: "Aggregate | Each", limits: ShufflePlan, scratch: Path
 ) -> Iterator[pa.RecordBatch]:
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
-    if isinstance(reducer, BuiltinReducer):
+    if is_fold(reducer):
         return _folded_runs(runs, reducer, limits, scratch)
     # Equal keys, such as 1 and 1.0, get one form.
     return with_first_keys(merge_all(runs, limits, scratch))
@@ -76,8 +77,8 @@ def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
 
 def gives_rows(reducer: object) -> bool:
     """Return True if the reducer's rows are its final output, with no need to convert them to Python values."""
-    if isinstance(reducer, BuiltinReducer):
-        return type(reducer)._finish is BuiltinReducer._finish and not isinstance(reducer, Distinct)
+    if is_fold(reducer):
+        return not defines(reducer, "finish") and not defines(reducer, "deserialize")
     return isinstance(reducer, Each)
 
 
@@ -86,7 +87,7 @@ def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
 
 
 def _folded_runs(
-    runs: Sequence[SortedRun], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path
+    runs: Sequence[SortedRun], reducer: Aggregate, limits: ShufflePlan, scratch: Path
 ) -> Iterator[pa.RecordBatch]:
     """Yield one row for each key, in key order, with the key's values folded (combined) by the reducer.
 
@@ -94,7 +95,7 @@ def _folded_runs(
     folded in the order of `runs`, so the result is the same.
     """
     rows = _rows_that_fit(runs, limits)
-    if rows is None or not can_vectorize(rows.column("value"), reducer):
+    if rows is None or not kernel_for(reducer, rows.column("value")):
         yield from merge_all(runs, limits, scratch, reducer)
         return
     if len(runs) == 1:
@@ -119,13 +120,16 @@ def _rows_that_fit(runs: Sequence[SortedRun], limits: ShufflePlan) -> pa.RecordB
     return concat_rows(batches)
 
 
-def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[Iterator[tuple[object, object]]]:
-    """Convert folded batches with distinct keys to iterators of output pairs."""
+def _finish(
+    batches: Iterator[pa.RecordBatch], reducer: Aggregate, groups: GroupIterator
+) -> Iterator[tuple[object, object]]:
+    """Convert folded batches with distinct keys to output pairs. `groups` holds the current key, for errors."""
     # The rows of Distinct have one key for each distinct (key, value) pair.
     if isinstance(reducer, Distinct):
         batches = fold_batches(map(count_distinct, batches), Count())
         reducer = Count()
     for rows in batches:
-        keys = keys_of(rows).to_list()
-        results = map(reducer._finish, values_list(rows.column("value")))
-        yield zip(keys, results, strict=True)
+        for key, data in pairs_of(rows):
+            groups.key = key
+            yield key, reducer.finish(reducer.deserialize(data))
+        groups.key = NO_KEY

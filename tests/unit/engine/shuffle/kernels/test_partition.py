@@ -95,7 +95,7 @@ def test_all_nans_have_same_digest() -> None:
     """The sign of NaN + NaN differs between new and warmed-up processes, so reruns would seem nondeterministic."""
     keys = encode_keys(["a", "b"])
     digests = {rows_digest(keys, pa.array([1.0, nan])) for nan in (math.nan, -math.nan)}
-    totals = [pickle.dumps(reducer._merge(*map(reducer._first, nans)))
+    totals = [pickle.dumps(reducer.merge(*map(reducer.start, nans)))
               for reducer in (Sum(), Mean()) for nans in ((math.nan, -math.nan), (-math.nan, math.nan))]  # fmt: skip
     assert len(digests) == 1 and len(set(totals)) == 2
 
