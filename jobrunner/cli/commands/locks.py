@@ -17,7 +17,7 @@ from jobrunner.cli.options import JsonOpt, takes_cluster
 from jobrunner.cli.output.formatting import locks_text, to_json
 from jobrunner.client.remote.lease import LeaseState
 from jobrunner.support.errors import LockLost, SpecError
-from jobrunner.support.system.portability import kill_group, parent_death_hook, reap_child
+from jobrunner.support.system.portability import group_death_hook, kill_group, reap_child
 from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -87,15 +87,21 @@ def lock(
 
 def run_while_locked(held_lock: "Lock", command: Sequence[str]) -> int | None:
     """Run `command` and return its exit status, or None if it was killed on losing the lock. Raises SpecError."""
-    try:
-        process = subprocess.Popen(
-            command,
-            env={**os.environ, TOKEN_VARIABLE: str(held_lock.token)},
-            process_group=0,
-            preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
-        )
-    except OSError as error:
-        raise SpecError(f"{command[0]}: cannot be run: {error.strerror or error}") from error
+    with group_death_hook() as die_with_parent:
+        try:
+            process = subprocess.Popen(
+                command,
+                env={**os.environ, TOKEN_VARIABLE: str(held_lock.token)},
+                process_group=0,
+                preexec_fn=die_with_parent,  # noqa: PLW1509 - it takes no lock and imports nothing.
+            )
+        except OSError as error:
+            raise SpecError(f"{command[0]}: cannot be run: {error.strerror or error}") from error
+        return _supervise(process, held_lock)
+
+
+def _supervise(process: subprocess.Popen[bytes], held_lock: "Lock") -> int | None:
+    """Forward signals to the command until it exits or the lock is in doubt, and then kill its process group."""
 
     def forward(number: int, frame: FrameType | None) -> None:
         with suppress(ProcessLookupError, PermissionError):

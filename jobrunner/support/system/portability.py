@@ -228,6 +228,32 @@ def _watch() -> None:
             kill_group(process.pid)
 
 
+@contextlib.contextmanager
+def group_death_hook() -> Iterator[Callable[[], None]]:
+    """Yield a `parent_death_hook` for one child that leads a process group. The whole group dies with this process.
+
+    The kernel kills only the child, so a shell waits for the end of a pipe and then kills the group. The shell has
+    its own session, where signals to this process's group do not reach it. The protection ends with the block.
+    """
+    die_with_parent = parent_death_hook()
+    script = 'trap "" HUP INT TERM; read group || exit; read end; kill -s KILL -- "-$group"'
+    null = subprocess.DEVNULL
+    with subprocess.Popen(
+        ["/bin/sh", "-c", script], stdin=subprocess.PIPE, stdout=null, stderr=null, start_new_session=True
+    ) as watchdog:
+        assert watchdog.stdin is not None
+        pipe = watchdog.stdin.fileno()
+
+        def hook() -> None:
+            _register_with_watchdog(pipe)
+            die_with_parent()
+
+        try:
+            yield hook
+        finally:
+            watchdog.kill()
+
+
 def kill_group(pid: int) -> None:
     """Kill a child and its process group. The child must not have been reaped.
 

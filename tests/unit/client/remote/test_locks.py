@@ -442,6 +442,20 @@ def test_signals_reach_the_command_under_a_lock() -> None:
     assert signal.getsignal(signal.SIGUSR2) == before
 
 
+def test_children_of_the_command_die_with_a_killed_holder() -> None:
+    code = """if True:
+        from types import SimpleNamespace
+        from jobrunner.cli.commands.locks import LeaseState, run_while_locked
+        run_while_locked(SimpleNamespace(token=7, state=LeaseState.HELD), ["sh", "-c", "sleep 120 & echo ready; wait"])
+    """
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, start_new_session=True) as holder:
+        assert holder.stdout.readline() == b"ready\n"
+        os.killpg(holder.pid, signal.SIGKILL)
+
+        # The pipe stays open for as long as `sleep` lives.
+        holder.communicate(timeout=60)
+
+
 def test_command_under_a_lock_gets_the_terminal_even_if_it_reads_first() -> None:
     code = """if True:
         import fcntl, os, subprocess, termios
