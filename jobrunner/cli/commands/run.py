@@ -3,6 +3,7 @@
 import math
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from functools import partial
@@ -153,7 +154,13 @@ def wait(
     if timeout is not None and timeout < 0:
         raise SpecError(f"--timeout must be at least 0 seconds, not {timeout:g}")
     with open_client(where) as client:
+        started_at = time.monotonic()
         job_id = resolve_job(client, job, timeout_s=math.inf if timeout is None else timeout)
+        if timeout is not None:
+            # Count whole seconds, so that messages show a round timeout.
+            spent_s = int(time.monotonic() - started_at)
+            timeout = max(0, timeout - spent_s)
+
         handle = client.job(job_id)
         options = where.arguments().strip()
         with make_display() as display:

@@ -2,22 +2,18 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from os import PathLike
 from typing import Self, Unpack
 
 from jobrunner.client.remote.client import Client, remote_cluster
-from jobrunner.client.remote.handle import ENDED, JobHandle, JobResult
+from jobrunner.client.remote.handle import JobHandle, JobResult, await_result
 from jobrunner.client.remote.kv import AsyncKv
-from jobrunner.client.remote.locks import AsyncLock, make_lock_handle, new_async_lock
+from jobrunner.client.remote.locks import AsyncLock, force_release, list_locks, make_lock_handle, new_async_lock
 from jobrunner.engine.graph.stages import JobDefinition
 from jobrunner.protocol.locks import LockList, LockOwner
 from jobrunner.protocol.run_options import SubmitOptions
 from jobrunner.support.public_calls import private_constructor
 from jobrunner.support.settings.structs import Settings
-
-# How long a thread may go on waiting for a job after its task was cancelled.
-_WAIT_S = 1.0
 
 
 class AsyncClient:
@@ -48,6 +44,7 @@ class AsyncClient:
     def _attach(self, client: Client) -> None:
         self.client = client
         self._cluster = remote_cluster(client)
+        self._connection = self._cluster.connection
 
     @classmethod
     def from_dir(
@@ -75,15 +72,7 @@ class AsyncClient:
 
     async def wait(self, handle: JobHandle) -> JobResult:
         """Wait for the job of `handle`. Raises TaskError or JobKilled. Cancelling the call leaves the job running."""
-        while True:
-            # Unlike a short wait, this raises Unavailable if the cluster is gone.
-            status = await asyncio.to_thread(handle.status)
-            if status.state in ENDED:
-                break
-            with suppress(TimeoutError):
-                await asyncio.to_thread(handle.ended, _WAIT_S)
-
-        return await asyncio.to_thread(handle.wait)
+        return await await_result(handle)
 
     def lock(
         self,
@@ -110,11 +99,11 @@ class AsyncClient:
 
     async def locks(self, prefix: str = "") -> LockList:
         """List the locks whose names start with `prefix`. See `Client.locks`."""
-        return await asyncio.to_thread(self.client.locks, prefix)
+        return await self._connection.run_async(list_locks(self._connection, prefix))
 
     async def release_lock(self, name: str, *, reason: str) -> list[LockOwner]:
         """Force-release the lock `name`, record the `reason`, and return its former holders."""
-        return await asyncio.to_thread(self.client.release_lock, name, reason=reason)
+        return await self._connection.run_async(force_release(self._connection, name, reason=reason))
 
     @property
     def kv(self) -> AsyncKv:

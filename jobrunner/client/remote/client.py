@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.client.remote.cluster_connection import TOKEN_FILE_ENV, default_token, with_ca_beside
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
-from jobrunner.client.remote.locks import Lock, OnInDoubt, make_lock_handle, new_lock
+from jobrunner.client.remote.locks import Lock, OnInDoubt, force_release, list_locks, make_lock_handle, new_lock
 from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.remote.upload import submit
 from jobrunner.client.submission.requests import make_request
@@ -38,7 +38,7 @@ from jobrunner.protocol.cluster import (
     MasterMember,
     RemoveMaster,
 )
-from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
+from jobrunner.protocol.locks import LockList, LockOwner
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names
 from jobrunner.protocol.status import (
@@ -67,6 +67,7 @@ class Client:
 
     The client connects on first use. Its methods raise Unavailable if no master responds within
     `limits.connect_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
+    A child process that is forked after the first use needs its own client: the inherited one raises SpecError.
 
     Args:
         addresses: The masters, as "host:port,host:port" or as a list.
@@ -310,6 +311,7 @@ class Client:
             ttl: Lease duration in seconds: without a response from the masters for this long, the lock is no longer
                 safely held. Defaults to `locks.ttl_ms`.
             timeout: Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
+                Without a leader, the wait raises Unavailable, at most three seconds later.
             shared: Acquire in shared mode, which excludes only exclusive holders.
             delay: Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
             on_in_doubt: Called with the lock, in another thread, when it is lost or in doubt, which means that no
@@ -329,8 +331,7 @@ class Client:
 
         The result also lists the locks that operators recently force-released.
         """
-        pages = list(self._connection.pages(ListLocks(prefix), LockList))
-        return LockList([lock for page in pages for lock in page.locks], pages[-1].forced)
+        return self._connection.run(list_locks(self._connection, prefix))
 
     def release_lock(self, name: str, *, reason: str) -> "list[LockOwner]":
         """Force-release a lock and return its former holders, which find out at their next keepalive.
@@ -342,15 +343,7 @@ class Client:
         Raises:
             Refused: The lock is not held, or is held by a job.
         """
-        lock = next((info for info in self.locks(name).locks if info.name == name), None)
-        if lock is None or not (lock.holders or lock.job):
-            raise Refused(f"lock {name} is not held")
-        if lock.job:
-            raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
-        for holder in lock.holders:
-            assert holder.token is not None
-            self._connection.call(ForceRelease(name, holder.token, reason), Ack)
-        return lock.holders
+        return self._connection.run(force_release(self._connection, name, reason=reason))
 
     @property
     def kv(self) -> "Kv":

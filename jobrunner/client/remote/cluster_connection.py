@@ -1,7 +1,7 @@
 """A blocking connection to the masters, and lookup of the cluster token.
 
 Requests run in an event loop on a background thread. The thread starts on first use, so a program can still fork after
-creating a ClusterConnection.
+creating a ClusterConnection. A child that is forked later lacks the thread, and its requests are refused.
 """
 
 import asyncio
@@ -11,20 +11,22 @@ import logging
 import math
 import os
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Generic, TypeVar
 
 import msgspec
 
+from jobrunner.protocol.rpc.channel import CALLS_MAX
 from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import LimitsSection, Settings
 from jobrunner.support.system.event_loop import new_event_loop
 
 if TYPE_CHECKING:
-    from jobrunner.protocol.client import AttemptList
-    from jobrunner.protocol.locks import LockList
+    from jobrunner.protocol.client import AttemptList, WaitJob
+    from jobrunner.protocol.locks import AwaitGrant, WatchKeys
     from jobrunner.protocol.rpc.client import MasterClient
     from jobrunner.protocol.rpc.transfer import BlobId
     from jobrunner.protocol.status import ClusterHistory, JobHistory, JobList
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Reply = TypeVar("Reply", bound=msgspec.Struct)
-Page = TypeVar("Page", bound="AttemptList | ClusterHistory | JobHistory | JobList | LockList")
+Page = TypeVar("Page", bound="AttemptList | ClusterHistory | JobHistory | JobList")
 T = TypeVar("T")
 
 _CLOSE_TIMEOUT_S = 2.0
@@ -40,6 +42,13 @@ _WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
 
 # The least time that the leader gets to answer, so that a caller with a timeout of 0 can still see a finished job.
 _TIMEOUT_MIN_S = 2.0
+
+LONG_POLL_MS = 5_000  # How long the leader holds a request while nothing happens.
+_LATE_S = 0.5  # How long after that time the request is abandoned.
+OVERRUN_S = _LATE_S + _TIMEOUT_MIN_S  # How long a wait can outlast its timeout if no leader answers.
+
+# The rest of a connection's capacity stays free for keepalives and other requests.
+_LONG_POLLS_MAX = CALLS_MAX // 2
 
 # Polling interval, since a signal delivered just before a wait does not interrupt it.
 _SIGNAL_POLL_S = 0.2
@@ -60,6 +69,13 @@ class ClusterConnection:
         self._client: MasterClient | None = None
         self._has_responded = False
         self._closed = False
+        self._pid: int | None = None  # The process that has started the thread.
+        self._long_polls = asyncio.Semaphore(_LONG_POLLS_MAX)
+
+    @property
+    def is_inherited(self) -> bool:
+        """True in a child that was forked after the first request. Such a child must leave the connection alone."""
+        return self._pid not in (None, os.getpid())
 
     def call(self, message: msgspec.Struct, reply: type[Reply], *, timeout_s: float = math.inf) -> Reply:
         """Send `message` and return the response.
@@ -67,9 +83,11 @@ class ClusterConnection:
         Raises the error returned by the masters, or Unavailable or Unknown if none was reached within
         `limits.connect_timeout_ms`. `timeout_s` shortens that limit, to no less than two seconds.
         """
+        return self.run(self.request(message, reply, deadline_s=self._time_limit_s(timeout_s)))
+
+    def _time_limit_s(self, timeout_s: float) -> float:
         answer_s = max(timeout_s, _TIMEOUT_MIN_S)
-        deadline_s = min(answer_s, self._limits.connect_timeout_ms / 1000)
-        return self.run(self.request(message, reply, deadline_s=deadline_s))
+        return min(answer_s, self._limits.connect_timeout_ms / 1000)
 
     def pages(self, request: msgspec.Struct, reply: type[Page]) -> Iterator[Page]:
         """Yield all pages of a listing, passing the `next` of each page as the `after` of the following request."""
@@ -94,6 +112,8 @@ class ClusterConnection:
 
     def close(self) -> None:
         """Cancel pending calls, close the connections and stop the thread. Idempotent."""
+        if self.is_inherited:
+            return
         with self._lock:
             self._closed = True
             loop = self._loop
@@ -136,6 +156,10 @@ class ClusterConnection:
         Once the loop runs, this takes no lock. In Python 3.14, Ctrl-C at the start of a `with` block leaves its lock
         held, which would block the call that kills the interrupted job.
         """
+        if self.is_inherited:
+            coroutine.close()
+            raise SpecError("this client was in use before the process forked: create a new Client in the child")
+
         try:
             started = start(self._loop or self._start_loop())
         except (Unavailable, RuntimeError):
@@ -154,6 +178,7 @@ class ClusterConnection:
         with self._lock:
             self._refuse_if_closed()
             if self._loop is None:
+                self._pid = os.getpid()
                 self._loop = new_event_loop()
                 self._thread = threading.Thread(target=_run, args=(self._loop,), name="jobrunner-client", daemon=True)
                 self._thread.start()
@@ -171,6 +196,29 @@ class ClusterConnection:
         future = self._schedule(coroutine, lambda loop: asyncio.run_coroutine_threadsafe(coroutine, loop))
         return await asyncio.wrap_future(future)
 
+    async def poll(
+        self, message: "WaitJob | AwaitGrant | WatchKeys", reply: type[Reply], *, deadline: float = math.inf
+    ) -> Reply:
+        """Send a long poll from the loop's thread. Every wait of a client repeats this call until it has its answer.
+
+        The leader responds when the awaited event happens, after `message.timeout_ms`, or at the monotonic time
+        `deadline`, whichever is first. Raises Unavailable if there is no leader for `limits.connect_timeout_ms`, or
+        at most OVERRUN_S after the deadline.
+        """
+        left_ms = (deadline - time.monotonic()) * 1000
+        wait_ms = math.ceil(min(message.timeout_ms, left_ms))
+        if self._long_polls.locked():
+            await asyncio.sleep(wait_ms / 1000)
+        elif wait_ms > 0:
+            long_poll = msgspec.structs.replace(message, timeout_ms=wait_ms)
+            async with self._long_polls:
+                with contextlib.suppress(Unavailable):
+                    return await self.request(long_poll, reply, long_poll_ms=wait_ms, deadline_s=_LATE_S)
+
+        # A new leader starts a long poll again, so only a request that is not held shows that the cluster is gone.
+        immediate = msgspec.structs.replace(message, timeout_ms=0)
+        return await self.request(immediate, reply, deadline_s=self._time_limit_s(deadline - time.monotonic()))
+
     async def request(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
@@ -185,9 +233,7 @@ class ClusterConnection:
         warning_timer = None
         if not self._has_responded and deadline_s > _WARN_AFTER_S:
             warning = "no master has responded for %g s; timing out after %g s", _WARN_AFTER_S, deadline_s
-            warning_timer = asyncio.get_running_loop().call_later(
-                _WARN_AFTER_S + long_poll_ms / 1000, logger.warning, *warning
-            )
+            warning_timer = asyncio.get_running_loop().call_later(_WARN_AFTER_S, logger.warning, *warning)
 
         try:
             response = await client.call(
@@ -273,6 +319,13 @@ class BackgroundTask(Generic[T]):
             task.exception()
         self.is_done = True
         self._running.release()
+
+
+def deadline_after(timeout_s: float | None) -> float:
+    """Return the monotonic time at which a wait that starts now must end. Without a timeout, it is infinite."""
+    if timeout_s is None:
+        return math.inf
+    return time.monotonic() + timeout_s
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:

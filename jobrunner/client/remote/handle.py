@@ -1,5 +1,6 @@
 """JobHandle and JobResult: monitor a submitted job, read its output, or inspect its failure."""
 
+import asyncio
 import contextlib
 import logging
 import math
@@ -8,10 +9,10 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from jobrunner.client.remote.cluster_connection import LONG_POLL_MS, OVERRUN_S, ClusterConnection, deadline_after
 from jobrunner.client.remote.notebook import notebook_progress, output_html
 from jobrunner.client.remote.visibility import wait_until_visible
 from jobrunner.cluster.run_directory import is_temporary_output
@@ -54,9 +55,6 @@ from jobrunner.support.spec.file_counts import bad_input_warnings
 from jobrunner.support.spec.params import unread_warnings
 from jobrunner.support.spelling import option
 
-if TYPE_CHECKING:
-    from jobrunner.client.remote.cluster_connection import ClusterConnection
-
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
@@ -73,9 +71,7 @@ _CLEAN_UP_ATTEMPTS_MAX = 2
 _UNREACHABLE_VERSION = (1 << 63) - 1
 
 _SLOW_SETUP_S = 1.0
-_WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
-_LATE_S = 1.0  # How long after that timeout the request is abandoned.
-_POLL_S = 0.2  # Polling interval of `watch`.
+_WATCH_MS = 200  # Polling interval of `watch`.
 
 # Longer records are truncated in error messages.
 _RECORD_BYTES_MAX = 200
@@ -148,11 +144,12 @@ class JobHandle(NoPublicConstructor):
 
     _created_by = "Client.submit() or Client.job()"
 
-    def _initialize(self, connection: "ClusterConnection", job: JobId, storage: StorageOptions) -> None:
+    def _initialize(self, connection: ClusterConnection, job: JobId, storage: StorageOptions) -> None:
         self.id = job
         self._storage = storage
         self._connection = connection
         self._has_waited_for_output = False
+        self._commit_seen_at = math.inf
 
     def __repr__(self) -> str:
         return f"JobHandle({self.id})"
@@ -179,7 +176,17 @@ class JobHandle(NoPublicConstructor):
             TimeoutError: The job has not finished in time, or no leader has answered. The job is not stopped.
             Unavailable: No leader has answered for `limits.connect_timeout_ms`, and the timeout has not expired.
         """
-        status = wait_for_end(self, notebook_progress(), timeout)
+        return self._result(wait_for_end(self, notebook_progress(), timeout))
+
+    async def _await_result(self) -> JobResult:
+        """Wait as `wait` does, from another event loop."""
+        status = await self._connection.run_async(self._final_status(math.inf))
+
+        # These steps may read files, but do not need the masters.
+        await asyncio.to_thread(self._check_output, status, math.inf)
+        return await asyncio.to_thread(self._result, status)
+
+    def _result(self, status: JobStatus) -> JobResult:
         return result_for_python(
             status, self._connection.options, storage=self._storage, is_resumable=not trial_warning_of(status)
         )
@@ -190,76 +197,61 @@ class JobHandle(NoPublicConstructor):
         With `cleanup`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
         `timeout` seconds.
         """
-        deadline = _deadline(timeout)
-        while True:
-            left_s = max(0.0, deadline - time.monotonic())
-            wait_ms = round(min(_WAIT_MS, left_s * 1000))
-            answer = self._connection.run(self._long_poll(wait_ms, cleanup=cleanup))
-            status = answer or self._status_before(deadline)
-            if status.state in ENDED and (status.cleaned_up or not cleanup):
-                _delete_sentinel_if_no_access(status, self._storage)
-                self._wait_for_output(status)
-                return status
-            if (status.waiting_for or "").startswith(STORE_DELAY):
-                logger.warning("job %s is waiting for %s", self.id, status.waiting_for)
-            if time.monotonic() >= deadline:
-                raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
+        deadline = deadline_after(timeout)
+        status = self._connection.run(self._final_status(deadline, cleanup=cleanup))
+        if not _has_ended(status, cleanup=cleanup):
+            raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
+        self._check_output(status, deadline)
+        return status
 
     def watch(self, timeout: float | None = None) -> Iterator[JobStatus]:
         """Yield the job's status whenever it changes, polling every 0.2 s. The last item is the final status.
 
         Raises TimeoutError after `timeout` seconds.
         """
-        deadline = _deadline(timeout)
-        long_poll = self._connection.spawn(self._long_poll(_WAIT_MS))
-
+        deadline = deadline_after(timeout)
         last_version: object = None
-        try:
-            while True:
-                has_poll_ended = long_poll.is_done
-                answer = long_poll.result() if has_poll_ended else None
-                status = answer or self._status_before(deadline)
-                version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
-                if version != last_version:
-                    last_version = version
-                    _delete_sentinel_if_no_access(status, self._storage)
-                    self._wait_for_output(status)
-                    yield status
+        while True:
+            wait_ms = 0 if last_version is None else _WATCH_MS
+            status = self._connection.run(self._poll(wait_ms, deadline))
+            version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
+            if version != last_version:
+                last_version = version
+                self._check_output(status, deadline)
+                yield status
 
-                if status.state in ENDED:
-                    return
-                if time.monotonic() >= deadline:
-                    raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
+            if status.state in ENDED:
+                return
+            if time.monotonic() >= deadline:
+                raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
 
-                if has_poll_ended:
-                    long_poll = self._connection.spawn(self._long_poll(_WAIT_MS))
-                left_s = max(0.0, deadline - time.monotonic())
-                long_poll.wait(min(_POLL_S, left_s))
-        finally:
-            long_poll.cancel()
+    async def _final_status(self, deadline: float, *, cleanup: bool = False) -> JobStatus:
+        """Return the status when the job has ended, or else at the monotonic time `deadline`."""
+        while True:
+            status = await self._poll(LONG_POLL_MS, deadline, cleanup=cleanup)
+            if _has_ended(status, cleanup=cleanup):
+                return status
+            if (status.waiting_for or "").startswith(STORE_DELAY):
+                logger.warning("job %s is waiting for %s", self.id, status.waiting_for)
+            if time.monotonic() >= deadline:
+                return status
 
-    async def _long_poll(self, wait_ms: int, *, cleanup: bool = False) -> JobStatus | None:
-        """Return the status when the job has ended, or else after `wait_ms`. Return None if that answer is late.
-
-        A new leader starts the poll again, so a late answer does not mean that the cluster is unavailable.
-        """
+    async def _poll(self, wait_ms: int, deadline: float, *, cleanup: bool = False) -> JobStatus:
+        """Return the status at the job's end or after `wait_ms`. Raises TimeoutError without a leader at `deadline`."""
         request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
-        with contextlib.suppress(Unavailable):
-            return await self._connection.request(request, JobStatus, long_poll_ms=wait_ms, deadline_s=_LATE_S)
-        return None
-
-    def _status_before(self, deadline: float) -> JobStatus:
-        """Return the current status. Raises TimeoutError if no leader has answered at the monotonic time `deadline`."""
         try:
-            return self._connection.call(GetJob(self.id), JobStatus, timeout_s=deadline - time.monotonic())
+            return await self._connection.poll(request, JobStatus, deadline=deadline)
         except Unavailable as error:
             if time.monotonic() < deadline:
                 raise
             raise TimeoutError(f"the state of job {self.id} is unknown: {error}") from error
 
-    def _wait_for_output(self, status: JobStatus) -> None:
+    def _check_output(self, status: JobStatus, deadline: float) -> None:
+        """Wait until this host sees a committed output, or clean up one that no worker could access."""
+        _delete_sentinel_if_no_access(status, self._storage)
         if status.state is JobState.COMMITTED and not self._has_waited_for_output:
-            wait_until_visible(status)
+            self._commit_seen_at = min(self._commit_seen_at, time.monotonic())
+            wait_until_visible(status, since=self._commit_seen_at, deadline=deadline + OVERRUN_S)
             self._has_waited_for_output = True
 
     def kill(self, reason: str = "killed by its owner") -> JobStatus:
@@ -317,10 +309,12 @@ class JobHandle(NoPublicConstructor):
 new_job_handle = private_constructor(JobHandle, JobHandle._initialize)
 
 
-def _deadline(timeout_s: float | None) -> float:
-    if timeout_s is None:
-        return math.inf
-    return time.monotonic() + timeout_s
+# AsyncClient offers this method, which is not public on a handle.
+await_result = JobHandle._await_result
+
+
+def _has_ended(status: JobStatus, *, cleanup: bool) -> bool:
+    return status.state in ENDED and (status.cleaned_up or not cleanup)
 
 
 def wait_while_cleaning_up(handle: JobHandle) -> JobStatus:

@@ -5,6 +5,7 @@ The masters keep all keys in memory, so the store suits configuration and coordi
 
 from collections.abc import AsyncIterator, Iterator, Sequence
 
+from jobrunner.client.remote.cluster_connection import LONG_POLL_MS
 from jobrunner.client.remote.sessions import Sessions
 from jobrunner.protocol.locks import (
     Compare,
@@ -24,8 +25,6 @@ from jobrunner.protocol.locks import (
 from jobrunner.support.public_calls import public_methods
 
 __all__ = ["AsyncKv", "Compare", "Delete", "Get", "KeyChange", "KeyValue", "Kv", "Put"]
-
-_LONG_POLL_MS = 5_000
 
 
 def _conditions(key: str, if_modified: int | None) -> list[Compare]:
@@ -81,9 +80,7 @@ class _KvRequests:
         return page.revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
-        return await self.connection.request(
-            WatchKeys(prefix, revision, _LONG_POLL_MS), KeyChanges, long_poll_ms=_LONG_POLL_MS
-        )
+        return await self.connection.poll(WatchKeys(prefix, revision, LONG_POLL_MS), KeyChanges)
 
 
 @public_methods

@@ -33,8 +33,12 @@ class Lease:
         self._held_until = sent_at + self._safe_ttl_s
         self._ended = False
 
+    def has_expired(self, now: float) -> bool:
+        """Return whether the TTL and the grace period have passed without a confirmation."""
+        return now >= self._held_until + self._grace_s
+
     def state(self, now: float) -> LeaseState:
-        if not self._ended and now >= self._held_until + self._grace_s:
+        if self.has_expired(now):
             self._ended = True
         if self._ended:
             return LeaseState.LOST

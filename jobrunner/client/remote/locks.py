@@ -14,14 +14,15 @@ import asyncio
 import logging
 import signal
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Self
 
-from jobrunner.client.remote.cluster_connection import ClusterConnection
+from jobrunner.client.remote.cluster_connection import LONG_POLL_MS, OVERRUN_S, ClusterConnection, deadline_after
 from jobrunner.client.remote.lease import LeaseState
-from jobrunner.client.remote.sessions import LockSession, Sessions, lease_now
+from jobrunner.client.remote.sessions import LockSession, Sessions
 from jobrunner.protocol.locks import (
     DELAY_MS_MAX,
     TTL_MS_MAX,
@@ -29,13 +30,18 @@ from jobrunner.protocol.locks import (
     Acquire,
     AnyOutcome,
     AwaitGrant,
+    ForceRelease,
+    ListLocks,
     LockConflict,
     LockGrant,
+    LockList,
+    LockOwner,
     OperationResponse,
     QueuePosition,
     Release,
     ReleaseResult,
 )
+from jobrunner.protocol.messages import Ack
 from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
 from jobrunner.support.ids import Token
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
@@ -46,8 +52,8 @@ logger = logging.getLogger(__name__)
 
 OnInDoubt = Callable[["Lock"], None]
 
-_LONG_POLL_MS = 5_000
 _POLL_S = 0.02
+_SESSIONS_MAX = 10  # A wait for a lock fails once this many of its sessions have expired.
 
 # After this timeout, leaving the wait queue continues in the background.
 _WITHDRAW_TIMEOUT_S = 2.0
@@ -109,40 +115,47 @@ class LockHandle:
         if self._session is not None:
             raise Refused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
 
-        deadline = None
-        if self._wait_s is not None:
-            deadline = lease_now() + self._wait_s
+        deadline = deadline_after(self._wait_s)
+        limit_s = None if self._wait_s is None else self._wait_s + OVERRUN_S
+        try:
+            async with asyncio.timeout(limit_s):
+                for tries_left in reversed(range(_SESSIONS_MAX)):
+                    session = await self._sessions.get(self._ttl_ms)
+                    try:
+                        return await self._acquire_in(session, deadline, on_change)
+                    except LockLost:
+                        # An election can outlast a short lease. A waiter holds nothing yet, so it can queue again.
+                        if not (session.has_expired and tries_left):
+                            raise
+        except TimeoutError:
+            raise Unavailable(f"lock {self.name}: no master responded as leader within {self._wait_s:g} s") from None
 
-        session = await self._sessions.get(self._ttl_ms)
+    async def _acquire_in(self, session: LockSession, deadline: float, on_change: Callable[[], None]) -> None:
         ticket = session.reserve_sequence_number()
         outcome: AnyOutcome | None = None
         try:
             request = Acquire(self.name, self.shared, self._wait_s != 0, self._delay_ms)
             outcome = await session.execute(request, sequence=ticket)
-            while isinstance(outcome, QueuePosition) and (deadline is None or lease_now() < deadline):
+            while isinstance(outcome, QueuePosition) and time.monotonic() < deadline:
                 outcome = await self._await_grant(session, ticket, deadline)
             if not isinstance(outcome, LockGrant):
                 raise self._not_granted_error(outcome)
+            await self._wait_until_confirmed(session)
         except BaseException:
             # A LockConflict request was never queued.
             if not isinstance(outcome, LockConflict):
-                await self._withdraw(session, ticket)
+                await self._withdraw(session, ticket, deadline)
             raise
 
         self._session = session
         self._ticket = ticket
         self._token = outcome.token
         session.add_lock(outcome.token, on_change)
-        await self._wait_until_confirmed()
 
-    async def _await_grant(self, session: LockSession, ticket: int, deadline: float | None) -> AnyOutcome:
-        left_ms = _LONG_POLL_MS
-        if deadline is not None:
-            until_deadline_ms = int((deadline - lease_now()) * 1000) + 1
-            left_ms = max(1, min(_LONG_POLL_MS, until_deadline_ms))
-        message = AwaitGrant(session.client, self.name, ticket, left_ms)
+    async def _await_grant(self, session: LockSession, ticket: int, deadline: float) -> AnyOutcome:
+        message = AwaitGrant(session.client, self.name, ticket, LONG_POLL_MS)
         try:
-            response = await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)
+            response = await self._sessions.connection.poll(message, OperationResponse, deadline=deadline)
             return response.outcome
         except SessionEnded as error:
             raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
@@ -154,13 +167,14 @@ class LockHandle:
             return LockBusy(f"lock {self.name} is not free: {outcome.owner}", name=self.name, owner=outcome.owner)
         return LockBusy(f"lock {self.name} is not free after {self._wait_s:g} s", name=self.name, owner="")
 
-    async def _withdraw(self, session: LockSession, ticket: int) -> None:
+    async def _withdraw(self, session: LockSession, ticket: int, deadline: float) -> None:
         """Leave the wait queue, or release the lock if it has been granted in the meantime."""
         if session.state is LeaseState.LOST:
             return
         release = Release(self.name, ticket)
+        left_s = deadline + OVERRUN_S - time.monotonic()
         try:
-            await session.execute(release, deadline_s=_WITHDRAW_TIMEOUT_S)
+            await session.execute(release, deadline_s=min(_WITHDRAW_TIMEOUT_S, left_s))
         except LockLost:
             pass
         except (Unavailable, Refused):
@@ -169,12 +183,11 @@ class LockHandle:
             session.execute_in_background(release)
             raise
 
-    async def _wait_until_confirmed(self) -> None:
+    async def _wait_until_confirmed(self, session: LockSession) -> None:
         """Wait while the session is in doubt, since a grant is valid only under a confirmed lease."""
-        while self.state is LeaseState.IN_DOUBT:
+        while session.state is LeaseState.IN_DOUBT:
             await asyncio.sleep(_POLL_S)
-        if self.state is LeaseState.LOST:
-            await self.release()
+        if session.state is LeaseState.LOST:
             raise LockLost(f"lock {self.name} was lost before it was used", name=self.name)
 
     async def release(self) -> bool:
@@ -243,6 +256,31 @@ def make_lock_handle(
     return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=timeout, delay_ms=delay_ms)
 
 
+async def list_locks(connection: ClusterConnection, prefix: str) -> LockList:
+    """Implement `Client.locks` in the connection's loop."""
+    page = await connection.request(ListLocks(prefix), LockList)
+    locks = list(page.locks)
+    while page.next:
+        page = await connection.request(ListLocks(prefix, after=page.next), LockList)
+        locks += page.locks
+    return LockList(locks, page.forced)
+
+
+async def force_release(connection: ClusterConnection, name: str, *, reason: str) -> list[LockOwner]:
+    """Implement `Client.release_lock` in the connection's loop."""
+    listed = await list_locks(connection, name)
+    lock = next((info for info in listed.locks if info.name == name), None)
+    if lock is None or not (lock.holders or lock.job):
+        raise Refused(f"lock {name} is not held")
+    if lock.job:
+        raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
+
+    for holder in lock.holders:
+        assert holder.token is not None
+        await connection.request(ForceRelease(name, holder.token, reason), Ack)
+    return lock.holders
+
+
 class _LockBase(NoPublicConstructor):
     def _attach(self, connection: ClusterConnection, handle: LockHandle) -> None:
         self._connection = connection
@@ -291,9 +329,9 @@ class Lock(_LockBase):
 
         Raises:
             LockBusy: The wait timed out.
-            LockLost: The session expired.
+            LockLost: The masters have ended the session.
             Refused: The masters rejected the request.
-            Unavailable: No master responded.
+            Unavailable: No leader responded within the timeout, or for `limits.connect_timeout_ms`.
         """
         try:
             self._connection.run(self._handle.acquire(self._on_change))
@@ -306,6 +344,8 @@ class Lock(_LockBase):
 
     def release(self) -> bool:
         """Release the lock and return True if it was held continuously until now. Idempotent."""
+        if self._connection.is_inherited:
+            return False
         return self._connection.run(self._handle.release())
 
     def _on_change(self) -> None:
@@ -420,6 +460,8 @@ class AsyncLock(_LockBase):
 
     async def release(self) -> bool:
         """Release the lock as `Lock.release` does. The release is shielded from cancellation."""
+        if self._connection.is_inherited:
+            return False
         return await asyncio.shield(self._connection.run_async(self._handle.release()))
 
     def _on_change(self) -> None:

@@ -43,7 +43,7 @@ class RemoteCluster:
         self.sessions = Sessions(self.connection)
 
     def close(self) -> None:
-        if self.sessions:
+        if self.sessions and not self.connection.is_inherited:
             self.connection.run(self.sessions.close())
         self.connection.close()
 

@@ -81,7 +81,13 @@ class LockSession:
 
     @property
     def state(self) -> LeaseState:
+        if self._connection.is_inherited:
+            return LeaseState.LOST
         return self._lease.state(lease_now())
+
+    @property
+    def has_expired(self) -> bool:
+        return self._lease.has_expired(lease_now())
 
     @property
     def ttl_s(self) -> float:

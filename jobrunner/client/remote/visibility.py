@@ -22,20 +22,25 @@ _POLL_S = 0.1
 _RECENT = timedelta(minutes=10)
 
 
-def wait_until_visible(status: JobStatus) -> None:
-    """If a job has just committed on a network mount, wait until this host sees that. Log a warning on timeout."""
+def wait_until_visible(status: JobStatus, *, since: float, deadline: float) -> None:
+    """If a job has just committed on a network mount, wait until this host sees that.
+
+    Give up with a warning 30 seconds after `since`. Raises TimeoutError at the caller's `deadline`, if that is earlier.
+    Both times are monotonic.
+    """
     job = status.report.committed_by if status.report else None
     if job is None or status.finished_at is None or not is_on_network(status.output):
         return
     if datetime.now(UTC) - datetime.fromisoformat(status.finished_at) > _RECENT:
         return
 
-    deadline = time.monotonic() + _TIMEOUT_S
     while not _is_visible(status.output, job):
-        if time.monotonic() >= deadline:
+        if time.monotonic() >= since + _TIMEOUT_S:
             text = "job %s has committed, but after %g s this host does not see that at %s: it may read old data there"
             logger.warning(text, job, _TIMEOUT_S, status.output)
             return
+        if time.monotonic() >= deadline:
+            raise TimeoutError(f"job {job} has committed, but this host does not see that yet at {status.output}")
         time.sleep(_POLL_S)
 
 

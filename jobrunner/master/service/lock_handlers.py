@@ -187,10 +187,14 @@ class LockRequests:
     async def _watch(self, message: lock_protocol.WatchKeys) -> lock_protocol.KeyChanges:
         self._master.require_leader()
         deadline = self._master.now() + message.timeout_ms / 1000
+        cursor = message.revision
         while True:
-            changes, cursor = self._service.keys.changes(message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX)
+            changes, cursor = self._service.keys.changes(message.prefix, cursor, bytes_max=_PAGE_BYTES_MAX)
             left_s = deadline - self._master.now()
-            if changes or left_s <= 0:
+
+            # Otherwise the client would ask the next leader for a revision that is gone.
+            needs_new_cursor = message.revision <= self._service.keys.compacted
+            if changes or needs_new_cursor or left_s <= 0:
                 return lock_protocol.KeyChanges(changes, cursor)
             await self._wait(self._watchers, int(left_s * 1000) + 1)
 

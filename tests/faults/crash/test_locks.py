@@ -86,6 +86,7 @@ def test_lock_stays_held_across_leader_failure(cluster: LocalCluster, client: Cl
     """An election must not invalidate locks."""
     with Client.from_dir(cluster.directory) as other, client.lock("leader", ttl=8) as lock:
         cluster.kill_leader()
+        assert other.locks("leader").locks
         with pytest.raises(LockBusy):
             other.lock("leader", timeout=0).acquire()
         end = time.monotonic() + 9  # Longer than the TTL.

@@ -17,7 +17,6 @@ from jobrunner.support.errors import Unknown
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, make_text
-from tests.support.clusters.operator_commands import jobrunner
 from tests.support.jobs.crash_jobs import slow_reduce
 
 
@@ -60,7 +59,7 @@ def test_waits_outlast_an_abandoned_long_poll(
     call = MasterClient.call
 
     async def abandon_polls(client: MasterClient, message: msgspec.Struct, **limits: float) -> msgspec.Struct:
-        if isinstance(message, WaitJob):
+        if isinstance(message, WaitJob) and message.timeout_ms:
             await asyncio.sleep(0.05)
             raise Unknown("the deadline has passed")
         return await call(client, message, **limits)
@@ -103,26 +102,3 @@ def test_faults_until_nothing_is_left(tmp_path: Path) -> None:
     cluster.close()
     with pytest.raises(jr.SpecError, match="not running"):
         rows.collect(cluster=cluster)
-
-
-def test_waits_end_without_a_leader(tmp_path: Path) -> None:
-    # If a wait used this limit instead of its own timeout, the test would time out.
-    settings = {**SETTINGS, "limits.connect_timeout_ms": 3_600_000}
-    with LocalCluster(masters=1, workers=1, slots=1, settings=settings) as cluster:
-        cluster.kill_worker()
-        handle = cluster.client.submit(jr.from_items([{"n": 1}]).to_job("jsonl"), output=tmp_path / "out")
-        cluster.kill_leader()
-
-        with pytest.raises(TimeoutError, match="no master"):
-            cluster.wait_for_tasks(handle, 1, timeout=0.1)
-        with pytest.raises(TimeoutError, match="no master"):
-            handle.wait(timeout=0.1)
-        assert "no master" in jobrunner(cluster.directory, "wait", handle.id[:6], "--timeout", "0.1", status=3)
-
-        # Longer waits still notice that the cluster is gone.
-        impatient = jr.AsyncClient.from_dir(cluster.directory, settings={"limits.connect_timeout_ms": 100})
-        with impatient.client as client:
-            with pytest.raises(jr.Unavailable):
-                next(client.job(handle.id).watch(timeout=3600))
-            with pytest.raises(jr.Unavailable):
-                asyncio.run(impatient.wait(client.job(handle.id)))

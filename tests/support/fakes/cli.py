@@ -133,9 +133,10 @@ class FakeMasters:
                 if self.fail_submit:
                     raise self.fail_submit
                 return SubmitResponse(job, existing)
-            case WaitJob(job=job):
+            case WaitJob(job=job, timeout_ms=timeout_ms) if timeout_ms >= 1000:
                 return await self._wait(job)
-            case GetJob(job=job):
+            case GetJob(job=job) | WaitJob(job=job):
+                await asyncio.sleep(0)
                 return self._advance(job)
             case KillJob(job=job):
                 if self._job(job).state not in (*ENDED, JobState.COMMITTING):

@@ -1,5 +1,6 @@
 """The judgement of mounts, and what follows if it was wrong. tests/faults/mounts has real ones."""
 
+import math
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -104,9 +105,9 @@ def test_submitter_waits_until_it_sees_its_commit(
     (tmp_path / "old").rename(tmp_path / cached)
     set_mounts(f"server: {tmp_path} fuse.sshfs")
 
-    with monkeypatch.context() as patch:
-        patch.setattr(visibility, "_TIMEOUT_S", 0)
-        visibility.wait_until_visible(status)
+    with pytest.raises(TimeoutError, match="has committed"):
+        visibility.wait_until_visible(status, since=math.inf, deadline=0)
+    visibility.wait_until_visible(status, since=-math.inf, deadline=math.inf)
     assert "may read old data" in caplog.text
 
     def expire_cache(seconds: float) -> None:
@@ -114,5 +115,5 @@ def test_submitter_waits_until_it_sees_its_commit(
         (tmp_path / "new").rename(tmp_path / cached)
 
     monkeypatch.setattr(visibility, "time", SimpleNamespace(monotonic=lambda: 0, sleep=expire_cache))
-    visibility.wait_until_visible(status)
+    visibility.wait_until_visible(status, since=0, deadline=math.inf)
     assert [row["id"] for row in jr.open_output(status.output)] == [2]

@@ -6,6 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -14,7 +15,9 @@ from jobrunner import AsyncClient, Client, LockBusy, LockInDoubt, LockLost, Spec
 from jobrunner.client.remote.async_client import new_async_client
 from jobrunner.client.remote.kv import Compare, Put
 from jobrunner.client.remote.lease import LeaseState
+from jobrunner.protocol.client import JobState
 from jobrunner.protocol.locks import KeepAlive, Release
+from tests.support.fakes import cli
 from tests.support.fakes.cli import client_over
 from tests.support.fakes.lock_api import TTL, FakeMasters, LeaseClock, wait_for
 
@@ -332,3 +335,18 @@ def test_late_signal_is_ignored(masters: FakeMasters, client: Client) -> None:
         pass
     signal.raise_signal(signal.SIGURG)
     wait_for(lambda: lock.state is LeaseState.LOST)
+
+
+def test_wait_for_a_running_job_needs_no_thread() -> None:
+    masters = cli.FakeMasters(states=[JobState.RUNNING], jobs={cli.JOB: cli.status_of(JobState.RUNNING)})
+
+    async def wait(client: AsyncClient) -> None:
+        with ThreadPoolExecutor() as closed_executor:
+            asyncio.get_running_loop().set_default_executor(closed_executor)
+        waiting = asyncio.create_task(client.wait(client.client.job(cli.JOB)))
+        while not masters.received and not waiting.done():
+            await asyncio.sleep(0.001)
+        assert waiting.cancel()
+
+    with client_over(masters) as client:
+        asyncio.run(wait(new_async_client(client)))

@@ -16,7 +16,7 @@ import pytest
 from jobrunner.client.remote.cluster_connection import BackgroundTask, ClusterConnection
 from jobrunner.client.remote.handle import new_job_handle
 from jobrunner.data.storage.options import DEFAULT_STORAGE
-from jobrunner.protocol.client import GetCluster, JobState, WaitJob
+from jobrunner.protocol.client import GetCluster, JobState
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.settings.structs import LimitsSection
@@ -179,21 +179,18 @@ def interrupted_at(step: int) -> Iterator[None]:
 
 @pytest.mark.usefixtures("unawaited_coroutines")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch() -> None:
     """An interrupt must not leave a lock held that the loop's thread needs. The call that kills the job would hang."""
     versions = itertools.count()
 
     class Running(FakeMasters):
         async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
-            if isinstance(message, WaitJob):
-                await asyncio.Event().wait()
             await asyncio.sleep(0)
             return status_of(JobState.RUNNING, version=next(versions))
 
     def connect() -> Any:
         return Running()
 
-    monkeypatch.setattr("jobrunner.client.remote.handle._POLL_S", 0.0001)
     remote = ClusterConnection(connect, LimitsSection())
     handle = new_job_handle(remote, JOB, DEFAULT_STORAGE)
     handle.status()

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any
 
@@ -22,8 +23,10 @@ from jobrunner.cli.commands.locks import run_while_locked
 from jobrunner.cli.output.formatting import change_object, locks_text
 from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.lease import KEEPALIVES_PER_TTL, LeaseState
+from jobrunner.master.state.commands import EndClient
 from jobrunner.protocol.locks import (
     Acquire,
+    AwaitGrant,
     Compare,
     Get,
     KeepAlive,
@@ -36,6 +39,7 @@ from jobrunner.protocol.locks import (
     Put,
     Release,
     Transact,
+    WatchKeys,
 )
 from jobrunner.support.ids import ClientId, Token
 from tests.support.fakes.cli import client_over
@@ -345,6 +349,51 @@ def test_invalid_durations_are_rejected_before_sending(
     with pytest.raises(SpecError, match=r"= must be .* seconds, not"):
         client.lock("x", **options)  # type: ignore[arg-type]
     assert not masters.asked
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_is_refused_and_leaves_the_lock_alone(client: Client) -> None:
+    with client.lock("x") as lock:
+        if not (child := os.fork()):
+            try:
+                with pytest.raises(SpecError, match="fork"):
+                    client.locks()
+                assert lock.state is LeaseState.LOST and not lock.release()
+                client.close()
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0) == (child, 0)
+
+
+def test_waiter_queues_again_if_an_election_outlasts_its_lease(
+    masters: FakeMasters, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = LeaseClock()
+    monkeypatch.setattr("jobrunner.client.remote.sessions.lease_now", clock)
+    call = masters.call
+
+    async def elect_slowly(message: Any, **times: float) -> Any:
+        if isinstance(message, AwaitGrant):
+            clock.now += 3 * TTL
+            for session in list(masters.state.service.clients.live):
+                masters.apply(EndClient(session, False, "without a lock delay"))
+        return await call(message, **times)
+
+    monkeypatch.setattr(masters, "call", elect_slowly)
+    client.lock("x").acquire()
+    with client.lock("x", ttl=TTL) as lock:
+        lock.check()
+
+
+def test_watch_outlasts_the_compaction_of_other_keys(masters: FakeMasters, client: Client) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        change = threads.submit(next, client.kv.watch("config/"))
+        wait_for(lambda: any(isinstance(message, WatchKeys) for message in masters.asked))
+        while masters.state.service.keys.compacted < 3:
+            client.kv.put("progress", bytes(60_000))
+        client.kv.put("config/rate", "5")
+        assert change.result().key == "config/rate"
 
 
 def test_kv_operations(masters: FakeMasters, client: Client) -> None:
