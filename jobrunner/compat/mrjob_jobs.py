@@ -27,8 +27,10 @@ from jobrunner.compat.properties import Properties, warn_ignored
 from jobrunner.compat.steps import HadoopStep, SideFiles, StepPhase, choose_class, class_name
 from jobrunner.compat.workspace import Filter  # A function from blocks of lines to blocks of lines.
 from jobrunner.data.formats.inputs import FileInputFormat
-from jobrunner.engine.shipping.loading.fingerprint import nested_code
 from jobrunner.engine.shipping.packing.local_modules import find_modules
+from jobrunner.support.bytecode import (
+    nested_code,
+)
 from jobrunner.support.errors import JobrunnerError, SpecError
 
 logger = logging.getLogger(__name__)

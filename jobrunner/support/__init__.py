@@ -5,6 +5,7 @@
     system/              files, processes and clocks, with all Linux-specific code
     encoding/            checksums and other small encodings
     annotations          the annotations of users' code, on every version of Python
+    bytecode             the questions that other modules ask about compiled code
     errors, ids          the exceptions; the ids of jobs, tasks and attempts
     expression_advice    what to write for a method that expressions lack
     extras, failpoints   optional dependencies; the places where a test can stop a process

@@ -11,15 +11,14 @@ function's name.
 """
 
 import copy
-import dis
 import inspect
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
-from types import CodeType, GeneratorType
+from itertools import accumulate, chain, dropwhile, filterfalse, groupby, starmap, takewhile
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -32,6 +31,7 @@ from jobrunner.engine.functions.slot_state import slot_state  # What a job keeps
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
 from jobrunner.support.annotations import signature_of
+from jobrunner.support.bytecode import returns_only_none
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
 from jobrunner.support.system.imports import pa
@@ -108,7 +108,7 @@ class UserFunction(msgspec.Struct, frozen=True):
             cls = type(result)
             if (cls is GeneratorType and result.gi_code is checked_code) or cls in _PLAIN_ITERABLES:
                 yield result
-            elif cls is GeneratorType and _only_yields(result.gi_code):
+            elif cls is GeneratorType and returns_only_none(result.gi_code):
                 checked_code = result.gi_code
                 yield result
             elif result is not None:
@@ -141,7 +141,7 @@ class TimedCalls:
         result = self._timer.call(self._call, *arguments)
         if not self._returns_iterable:
             return result
-        if type(result) is GeneratorType and _only_yields(result.gi_code):
+        if type(result) is GeneratorType and returns_only_none(result.gi_code):
             return self._timer.items(result)
         if type(result) is GeneratorType:
             return self._chain_return(result)
@@ -180,7 +180,7 @@ def items_of(result: Any, origin: str = "", *, allows_bare_keys: bool = False) -
     if result is None:
         return ()
     if type(result) is GeneratorType:
-        if _only_yields(result.gi_code):
+        if returns_only_none(result.gi_code):
             return result
         return _chain_return(result, origin, allows_bare_keys)
     if isinstance(result, _ITERATORS_WITH_CALLBACKS):
@@ -200,27 +200,10 @@ def _chain_return(generator: Generator[object, None, object], origin: str, allow
         yield from items_of(result, origin, allows_bare_keys=allows_bare_keys)
 
 
-@lru_cache(maxsize=64)
-def _only_yields(code: CodeType) -> bool:
-    """Return whether every return statement of a generator returns the constant None.
-
-    Capturing a return value requires a wrapper frame that every pair passes through, and this check avoids that cost
-    for most generators. Unknown bytecode results in False, which is slower but always correct.
-    """
-    for before, instruction in pairwise(dis.get_instructions(code)):
-        if instruction.opname.startswith("RETURN_") and instruction.opname != "RETURN_GENERATOR":
-            if instruction.opname == "RETURN_VALUE" and not instruction.is_jump_target:
-                source = before
-            else:
-                source = instruction
-            if source.opname not in ("LOAD_CONST", "RETURN_CONST", "LOAD_COMMON_CONSTANT") or source.argrepr != "None":
-                return False
-    return True
-
-
 def _is_plain_generator(function: object) -> bool:
+    """Return True for a generator without a return value. Capturing one needs a frame that slows down every pair."""
     code = getattr(function, "__code__", None)
-    return inspect.isgeneratorfunction(function) and code is not None and _only_yields(code)
+    return inspect.isgeneratorfunction(function) and code is not None and returns_only_none(code)
 
 
 def _suggest_fix(result: object, *, allows_bare_keys: bool) -> str | None:

@@ -14,7 +14,10 @@ from contextlib import suppress
 from types import CodeType, FunctionType
 from weakref import WeakKeyDictionary
 
-from jobrunner.engine.shipping.loading.fingerprint import global_names, resolve_global
+from jobrunner.engine.shipping.loading.fingerprint import resolve_global
+from jobrunner.support.bytecode import (
+    global_names,
+)
 from jobrunner.support.errors import SpecError
 
 _SCALARS = (bool, int, float, str, bytes)

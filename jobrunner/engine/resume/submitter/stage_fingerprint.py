@@ -11,7 +11,6 @@ value, as (module name or class number, name). A *handle* is an object that cann
 
 import ast
 import decimal
-import dis
 import os
 import re
 import sys
@@ -19,7 +18,6 @@ import typing
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from itertools import pairwise
 from pathlib import PurePath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -33,10 +31,8 @@ from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_d
 from jobrunner.engine.resume.submitter.named_files import may_read_unaudited, named_files
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, Bundle
 from jobrunner.engine.shipping.loading.fingerprint import (
-    global_names,
     has_custom_metaclass,
     module_of_globals,
-    nested_code,
 )
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
 from jobrunner.engine.shipping.loading.process_settings import read_settings
@@ -44,6 +40,10 @@ from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
 from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, struct_options
 from jobrunner.support.annotations import annotations_of
+from jobrunner.support.bytecode import (
+    global_names,
+    passed_globals,
+)
 from jobrunner.support.spec.params import Params
 
 # Larger values are not hashed again for each stage.
@@ -234,15 +234,6 @@ def _called_name(node: ast.expr) -> str:
     return str(getattr(node, "attr", None) or getattr(node, "id", ""))
 
 
-def _passed_globals(code: CodeType) -> Iterator[str]:
-    """Yield the globals that the code uses directly, as in `f(module)`, and not just as in `module.name`."""
-    for nested in nested_code(code):
-        instructions = (step for step in dis.get_instructions(nested) if step.opname != "EXTENDED_ARG")
-        for load, following in pairwise(instructions):
-            if load.opname == "LOAD_GLOBAL" and following.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
-                yield load.argval
-
-
 def _function_ids(functions: Iterable[Any]) -> set[int]:
     """Return the ids of the user's functions that these stage functions call. A dataset fuses several into one."""
     called_functions = (called for function in functions for called in user_functions(function))
@@ -324,7 +315,7 @@ class _StageSnapshot(JobSnapshot):
         # Disassembling is slow.
         if modules:
             # The callee may read any attribute.
-            for name in modules.keys() & _passed_globals(code):
+            for name in modules.keys() & passed_globals(code):
                 self._add_globals(modules[name].__name__, list(vars(modules[name])))
         if "__doc__" in global_names(code):
             self._add_value(module.__doc__, (module.__name__, "__doc__"))

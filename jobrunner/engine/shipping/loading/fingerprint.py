@@ -6,7 +6,6 @@ their code, defaults and closure, but not their globals.
 """
 
 import contextlib
-import dis
 import hashlib
 import marshal
 import os
@@ -16,8 +15,6 @@ import types
 from collections.abc import Iterable
 from contextvars import ContextVar
 from enum import EnumType
-from functools import lru_cache
-from itertools import chain
 from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
@@ -26,6 +23,7 @@ from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name, is_random_generator
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
 from jobrunner.support.annotations import signature_of
+from jobrunner.support.bytecode import global_names
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})  # Types without components.
 LARGE_ATOM_BYTES = 1024
@@ -345,26 +343,6 @@ def module_of_globals(function: FunctionType) -> ModuleType | None:
     if getattr(module, "__dict__", None) is function.__globals__:
         return module
     return None
-
-
-def nested_code(code: CodeType) -> Iterable[CodeType]:
-    """Return a code object and all code objects nested in it."""
-    codes = [code]
-    for outer in codes:
-        codes += [const for const in outer.co_consts if isinstance(const, CodeType)]
-    return codes
-
-
-@lru_cache(maxsize=1024)
-def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
-    """Return the distinct instructions that use a name, such as ("STORE_GLOBAL", "total"), also in nested code."""
-    instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
-    named = (*dis.hasname, *dis.hasfree)
-    return tuple(dict.fromkeys((step.opname, step.argval) for step in instructions if step.opcode in named))
-
-
-def global_names(code: CodeType) -> list[str]:
-    return [name for operation, name in operations(code) if "GLOBAL" in operation or operation == "LOAD_NAME"]
 
 
 def _without_main_alias(module: str | None) -> str | None:

@@ -15,7 +15,6 @@ installed libraries are what makes a process warm.
 import builtins
 import contextlib
 import datetime
-import dis
 import logging
 import os
 import re
@@ -26,7 +25,6 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import partial
 from importlib.util import find_spec
-from itertools import pairwise
 from pathlib import PosixPath, PurePosixPath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType, MethodType, ModuleType
 from typing import Any
@@ -34,9 +32,16 @@ from typing import Any
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name
 from jobrunner.engine.functions.traits import FunctionTraits, user_functions
-from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, nested_code, operations
+from jobrunner.engine.shipping.loading.fingerprint import ATOMS, look_up
 from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shuffle import repartition
+from jobrunner.support.bytecode import (
+    changes_attributes,
+    changes_outer_variables,
+    global_names,
+    imported_modules,
+    used_names,
+)
 
 # ATOMS are the built-in scalar types, such as int and str.
 _IMMUTABLE = ATOMS | {
@@ -59,7 +64,6 @@ _UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting o
     r"|set_\w+|seterr\w*|setbufsize|register\w*|tzset|update_wrapper|wraps|keywords|modules"
 )
 _FILE_NAMES = re.compile(r"open|read|write|save|load$|[Ff]ile|Path|memmap|memory_map")  # In the stateless modules.
-_ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR"})
 
 
 def may_leave_state(functions: Iterable[object], *, with_timeout: Collection[object] = ()) -> bool:
@@ -189,31 +193,23 @@ def _is_library_name(module: str) -> bool:
     return spec is not None and is_installed(spec.origin or "")
 
 
-def _assigns_only_to_self(code: CodeType) -> bool:
-    """Return whether each assignment to an attribute has the form `self.name = value`."""
-    pairs = (pair for nested in nested_code(code) for pair in pairwise(dis.get_instructions(nested)))
-    targets = (target for target, step in pairs if step.opname == "STORE_ATTR")
-    return all(target.opname.startswith("LOAD_FAST") and target.argrepr.split()[-1] == "self" for target in targets)
-
-
 def _function_referents(
     function: FunctionType, names: set[str], *, trusts_libraries: bool = False
 ) -> list[object] | None:
     code = function.__code__
+    if changes_outer_variables(code) or changes_attributes(code, ignores_self=trusts_libraries):
+        return None
+    if any(map(_UNSAFE_NAMES.fullmatch, used_names(code))):
+        return None
+    names.update(used_names(code))
+
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
-    for operation, name in operations(code):
-        if trusts_libraries and operation == "STORE_ATTR" and _assigns_only_to_self(code):
+    for name in imported_modules(code):
+        if trusts_libraries and _is_library_name(name):
             continue
-        if trusts_libraries and operation == "IMPORT_NAME" and _is_library_name(name):
-            continue
-        assigns_closure = operation in ("STORE_DEREF", "DELETE_DEREF") and name in code.co_freevars
-        if operation in _ASSIGNMENTS or assigns_closure or _UNSAFE_NAMES.fullmatch(name):
+        if not _is_stateless_module(name) or name not in sys.modules:
             return None
-        if operation == "IMPORT_NAME":
-            if not _is_stateless_module(name) or name not in sys.modules:
-                return None
-            parts += [sys.modules[name], sys.modules[name.partition(".")[0]]]
-        names.add(name)
+        parts += [sys.modules[name], sys.modules[name.partition(".")[0]]]
     for cell in function.__closure__ or ():
         # The cell is empty.
         with contextlib.suppress(ValueError):

@@ -3,7 +3,6 @@
 A worker reruns a module's top-level code, but not code under a script's main guard or in a notebook cell.
 """
 
-import dis
 import importlib
 import logging
 import os
@@ -13,8 +12,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.engine.shipping.loading.fingerprint import nested_code
 from jobrunner.engine.shipping.loading.importing import warn
+from jobrunner.support.bytecode import (
+    lookups,
+)
 from jobrunner.support.system import portability
 
 logger = logging.getLogger(__name__)
@@ -129,25 +130,6 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
 
 def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
     """Yield the name in each lookup such as `os.getenv("NAME")`, or None if the name is computed."""
-    for code in nested_code(function.__code__):
-        if _ENVIRONMENT_READERS.isdisjoint(code.co_names):
-            continue
-        loads = [
-            step for step in dis.get_instructions(code) if step.opname.startswith("LOAD_") and step.argval != "get"
-        ]
-        for load, argument in zip(loads, [*loads[1:], None], strict=True):
-            if load.opcode in dis.hasname and load.argval in _ENVIRONMENT_READERS:
-                yield _variable_name(function, load, argument)
-
-
-def _variable_name(function: FunctionType, lookup: dis.Instruction, argument: dis.Instruction | None) -> str | None:
-    """Return the variable name that is passed to `lookup`, if `argument` loads it from a constant or a global."""
-    # Its argument is a string with any number of names.
-    if argument is None or lookup.argval == "expandvars":
-        return None
-    name = None
-    if argument.opname == "LOAD_CONST":
-        name = argument.argval
-    elif argument.opname == "LOAD_GLOBAL":
-        name = function.__globals__.get(argument.argval)
-    return name if isinstance(name, str) else None
+    for reader, key in lookups(function.__code__, _ENVIRONMENT_READERS, function.__globals__):
+        # The argument of expandvars is a string with any number of names.
+        yield key if isinstance(key, str) and reader != "expandvars" else None

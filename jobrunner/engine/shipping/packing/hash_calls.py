@@ -4,9 +4,11 @@ import logging
 from typing import Any
 
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.loading.fingerprint import global_names
 from jobrunner.engine.shipping.packing.pickling import shipped_functions
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.support.bytecode import (
+    global_names,
+)
 from jobrunner.support.system.hash_seed import has_hash_seed
 
 logger = logging.getLogger(__name__)

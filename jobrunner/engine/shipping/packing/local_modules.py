@@ -6,7 +6,6 @@ Imports are found by scanning bytecode, which covers imports inside functions an
 """
 
 import contextlib
-import dis
 import importlib.util
 import linecache
 import os
@@ -15,23 +14,25 @@ from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from itertools import accumulate
-from opcode import opmap
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 import jobrunner
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
-from jobrunner.engine.shipping.loading.fingerprint import nested_code
 from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.support.bytecode import (
+    Import,
+    has_imports,
+    imports,
+    nested_code,
+)
 from jobrunner.support.errors import SpecError
 
 MODULES_MAX = 2_000
-_IMPORT = opmap["IMPORT_NAME"]
 # Code that uses one of these names may import any module.
 _DYNAMIC_IMPORTS = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
 # These functions of importlib, importlib.resources and pkgutil import the module that their first argument names.
 _IMPORTS_BY_NAME = frozenset({"import_module", "__import__", "files", "get_data"})
-_IGNORED_INSTRUCTIONS = frozenset({"EXTENDED_ARG", "PUSH_NULL"})
 # Code that uses one of these names may treat its imports as optional.
 _GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
 
@@ -291,25 +292,12 @@ def _has_packages(directory: str) -> bool:
 
 # Code objects compare by value, so a modified file misses the cache.
 @lru_cache(maxsize=4 * MODULES_MAX)
-def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
-    """Return the number of leading dots, the module name and the imported names of each import."""
-    instructions = [step for step in dis.get_instructions(code) if step.opname not in _IGNORED_INSTRUCTIONS]
-    statements = []
-    for number, instruction in enumerate(instructions):
-        if instruction.opcode == _IMPORT:
-            level, members = (operand.argval for operand in instructions[number - 2 : number])
-            statements.append((level, instruction.argval, members or ()))
-        elif instruction.opname == "LOAD_CONST" and isinstance(name := instruction.argval, str):
-            function = instructions[number - 1]
-            is_name = function.opname.startswith("LOAD_") and function.opcode not in dis.hasconst
-            if is_name and function.argval in _IMPORTS_BY_NAME and all(map(str.isidentifier, name.split("."))):
-                statements.append((0, name, ()))
-    return statements
+def _import_statements(code: CodeType) -> list[Import]:
+    return list(imports(code, _IMPORTS_BY_NAME))
 
 
 def _may_import(code: CodeType) -> bool:
-    # Even bytes are opcodes.
-    return _IMPORT in code.co_code[::2] or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)
+    return has_imports(code) or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:

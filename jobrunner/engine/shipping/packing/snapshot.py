@@ -46,15 +46,12 @@ from jobrunner.engine.shipping.loading.fingerprint import (
     ATOMS,  # The types without components, such as int and str.
     Fingerprinter,
     alias_value,
-    global_names,
     has_custom_metaclass,
     is_large_atom,
     is_lazy_import,
     is_type_alias,
     look_up,
     module_of_globals,
-    nested_code,
-    operations,
     reduce_environment,
     reduce_native_function,
     resolve_global,
@@ -69,6 +66,12 @@ from jobrunner.engine.shipping.packing.local_modules import (
     is_local_module,
 )
 from jobrunner.support.annotations import annotations_of
+from jobrunner.support.bytecode import (
+    assigned_globals,
+    global_names,
+    nested_code,
+    used_names,
+)
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ray_objects import refuse_ray_object
 from jobrunner.support.spec.plan_values import OpaqueSplit
@@ -290,9 +293,9 @@ class JobSnapshot(Fingerprinter):
         codes = nested_code(code)
         self.codes += codes
         self._annotations.append(annotations_of(function))
-        names = [name for _, name in operations(code)]
+        names = used_names(code)
         self.names |= dict.fromkeys(names)
-        self._assigned |= {name for operation, name in operations(code) if operation == "STORE_GLOBAL"}
+        self._assigned |= assigned_globals(code)
         self._add_imports(codes, function.__globals__.get("__package__") or "")
 
         if module is not None:
