@@ -68,6 +68,7 @@ nav:
       - recipes/watermark.md
       - recipes/changing-dimensions.md
       - recipes/top-n.md
+      - recipes/sketches.md
       - recipes/sessions.md
       - recipes/near-duplicates.md
       - recipes/embeddings.md

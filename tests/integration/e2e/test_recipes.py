@@ -27,6 +27,7 @@ import pytest
 from deltalake import DeltaTable
 from PIL import Image
 
+import jobrunner as jr
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.support.docs.documentation import ROOT, blocks, clone, read
@@ -153,6 +154,14 @@ def test_each_shop_keeps_its_two_largest_sales(tmp_path: Path) -> None:
     names = read(RECIPES / "top-n.md", tmp_path)
     assert [row["id"] for row in names["top"].collect(inline=True)] == [1, 7, 5, 8, 6]
     assert names["top"].schema == names["sales"].schema
+
+
+@pytest.mark.usefixtures("either_way")
+def test_sketches_estimate_distinct_counts_and_quantiles(tmp_path: Path) -> None:
+    names = read(RECIPES / "sketches.md", tmp_path)
+    rows = jr.from_items([{"id": 2**63 + n % 10_000, "n": n} for n in range(20_000)])
+    summary = rows.aggregate(ids=names["ApproxDistinct"]("id"), high=names["ApproxQuantile"]("n", 0.9))
+    assert summary.collect(inline=True, mappers=3) == [pytest.approx({"ids": 10_000, "high": 18_000}, rel=0.06)]
 
 
 @pytest.mark.usefixtures("either_way")
