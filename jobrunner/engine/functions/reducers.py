@@ -105,7 +105,9 @@ class BuiltinReducer(Aggregate):
             state = self.fold_values(chunk)
             return self.merge(states[0], state) if states else state
 
-        while chunk := list(islice(rest, _CHUNK_VALUES)):
+        # An array must be added before the iterator can refill it.
+        chunk_size = 1 if self.adds_values else _CHUNK_VALUES
+        while chunk := list(islice(rest, chunk_size)):
             try:
                 states = [extended(chunk)]
             except self.value_errors as error:
