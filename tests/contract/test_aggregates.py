@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from io import StringIO
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import example, given, settings
@@ -228,6 +230,13 @@ def test_custom_aggregate_sees_sorted_order_and_skips_none_only_in_datasets() ->
     assert run_inline(job, [1, None, 2], reducers=2) == [("k", "1>None>2")]
 
 
+def test_sum_called_directly_adds_an_array_before_it_is_refilled() -> None:
+    array = np.zeros(1)
+    refilled = (np.add(array, 1, out=array) for _ in range(3))
+    ((_, total),) = jr.Sum()("k", refilled)
+    assert total.tolist() == [6]
+
+
 # --- errors ----------------------------------------------------------------------------------------------------------
 
 
@@ -277,7 +286,7 @@ def test_error_of_any_method_reaches_the_user(method: str, error_type: type[Exce
         assert 'raise error_type("from the user")' in "".join(traceback.format_exception(raised.value))
 
 
-# --- memory ----------------------------------------------------------------------------------------------------------
+# --- memory and bytes ------------------------------------------------------------------------------------------------
 
 
 class LargeState(jr.Aggregate):
@@ -309,3 +318,14 @@ def test_large_states_are_not_all_in_memory(is_job: bool) -> None:
         finally:
             tracemalloc.stop()
     assert peak < 300 * 200_000 / 2
+
+
+def test_custom_sum_shuffles_a_hundredth_of_the_bytes_of_map_groups(tmp_path: Path) -> None:
+    numbers = np.random.default_rng(0).integers(1_000, size=1_000_000)
+    groups = jr.from_arrow(pa.table({"k": numbers % 10, "x": numbers})).groupby("k")
+    folded = groups.aggregate(total=SumOfSquares("x"), rows=jr.Count())
+    mapped = groups.map_groups(lambda key, rows: {"total": sum(row["x"] ** 2 for row in rows)})
+
+    folded_bytes = folded.write_parquet(tmp_path / "folded", inline=True).status.stages[0].bytes
+    mapped_bytes = mapped.write_parquet(tmp_path / "mapped", inline=True).status.stages[0].bytes
+    assert 0 < 100 * folded_bytes < mapped_bytes

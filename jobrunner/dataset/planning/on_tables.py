@@ -126,7 +126,7 @@ class TablePlanner:
                 return partial(self._join, node, is_ordered=is_ordered)
             case nodes.UnionNode():
                 return partial(self._concat, node)
-            # The result of a key function need not have an Arrow type.
+            # The result of a key function need not have an Arrow type, nor need the states of a fold without a kernel.
             case nodes.AggregateNode() if node.key.function is None and all(map(kernel_for, node.reducers.values())):
                 return partial(self._aggregate, node, is_ordered=is_ordered)
             case nodes.MapGroupsNode() if node.key.function is None:

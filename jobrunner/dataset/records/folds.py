@@ -1,7 +1,7 @@
 """The reducers of `aggregate`, as folds of Python values.
 
 An aggregate is its own fold. A few built-in ones have a variant here, which spills a large group, or agrees with the
-result for Arrow columns. Map tasks call only `fold_values` of these, so their `merge` may spill its state to disk.
+result for Arrow columns. Only reduce tasks merge the built-in states that grow, so these may spill to disk.
 """
 
 from __future__ import annotations

@@ -297,9 +297,11 @@ class Aggregation(msgspec.Struct, frozen=True):
         """Merge the states of the user's aggregates, which may be large, and serialize them in the last item."""
         previous = next(all_partials)
         for partials in all_partials:
-            for number in self.custom:
-                partials[number] = self.results[number].merged(key, previous[number], partials[number])
-                previous[number] = ()
+            for number, result in enumerate(self.results):
+                # A built-in state that grows may spill when it is merged, and could then not be shuffled.
+                if number in self.custom or not result.fold.state_may_grow:
+                    partials[number] = result.merged(key, previous[number], partials[number])
+                    previous[number] = ()
             if any(previous):
                 yield previous
             previous = partials

@@ -77,6 +77,36 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
             pipeline.check_rows(result.result(180))
 
 
+def test_states_of_a_custom_aggregate_are_built_again_after_a_worker_is_killed(tmp_path: Path) -> None:
+    gate, waiting = tmp_path / "gate", tmp_path / "waiting"
+
+    class InOrder(jr.Aggregate):
+        def start(self, value: int) -> list[int]:
+            return [value]
+
+        def merge(self, left: list[int], right: list[int]) -> list[int]:
+            return left + right
+
+        def finish(self, state: list[int]) -> list[int]:
+            while not gate.exists():
+                waiting.touch()
+                jr.task().progress()
+                time.sleep(0.02)
+            return state
+
+    groups = jr.from_items(range(400)).groupby(lambda n: n % 2).aggregate(numbers=InOrder(), count=jr.Count())
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster, ThreadPoolExecutor() as pool:
+        rows = pool.submit(groups.collect, cluster=cluster.directory, mappers=4)
+        try:
+            wait_until(lambda: waiting.exists() or rows.done(), what="a reduce task")
+            cluster.kill_worker(0)
+            (cluster.directory / "worker-0").rename(tmp_path / "lost disk")
+        finally:
+            gate.touch()
+        cluster.start_missing()
+        assert rows.result(120) == [{"key": key, "numbers": [*range(key, 400, 2)], "count": 200} for key in (0, 1)]
+
+
 def test_key_filter_is_built_again_after_worker_and_leader_are_killed(tmp_path: Path) -> None:
     gate, waiting = tmp_path / "gate", tmp_path / "waiting"
 

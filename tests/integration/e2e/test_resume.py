@@ -441,3 +441,40 @@ def test_drained_worker_hands_over_its_map_output(home: Home, cluster: LocalClus
     home.open_without(gate, pid)
     assert handle.wait(90).counters["lines"] == FILES
     assert (home.calls, home.totals) == ([*range(FILES)], TOTALS)
+
+
+AGGREGATE_JOB = """
+import os
+import jobrunner as jr
+
+class Joined(jr.Aggregate):
+    def start(self, value):
+        return value + "a"
+
+    def merge(self, left, right):
+        return left + right
+
+    def finish(self, state):
+        assert not os.path.exists(f"{jr.param('home')}/hold-finish")
+        return state
+
+pairs = jr.Job(map=lambda line: [(0, line)] * 4, reduce=Joined())
+rows = jr.read_text("in").flat_map(lambda line: [line] * 4).aggregate(text=Joined()).to_job("jsonl")
+"""
+
+
+@pytest.mark.parametrize("target", ["pairs", pytest.param("rows", marks=pytest.mark.extended)])
+@pytest.mark.parametrize(("letter", "reused"), [pytest.param("a", FILES, marks=pytest.mark.extended), ("b", 0)])
+def test_states_are_reused_unless_their_aggregate_was_edited(home: Home, target: str, letter: str, reused: int) -> None:
+    (home.path / "job.py").write_text(AGGREGATE_JOB)
+    command = [*home.job(target=f"job.py:{target}"), "--masters", 1]
+    gate = home.hold("finish")
+    _, err = home.run(*command, status=1)
+    assert "in finish" in err
+
+    gate.unlink()
+    home.edit('"a"', f'"{letter}"')
+    out, _ = home.run(*command, "--resume", "--json")
+    assert json.loads(out)["stages"][0]["reused"] == reused
+    (record,) = open_output(home.path / "results/out")
+    assert repr("".join(f"{number}{letter}" * 4 for number in range(FILES))) in repr(record)
