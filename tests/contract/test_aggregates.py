@@ -230,6 +230,12 @@ def test_custom_aggregate_sees_sorted_order_and_skips_none_only_in_datasets() ->
     assert run_inline(job, [1, None, 2], reducers=2) == [("k", "1>None>2")]
 
 
+def test_first_of_equal_keys_represents_them() -> None:
+    pairs = [(key, 2) for key in (1, True, -1, 0.0)]
+    outputs, _ = shuffle_pipeline.run([pairs], 1, SumOfSquares(), SumOfSquares())
+    shuffle_pipeline.assert_output(outputs, {-1: 4, 0.0: 4, 1: 8})
+
+
 def test_sum_called_directly_adds_an_array_before_it_is_refilled() -> None:
     array = np.zeros(1)
     refilled = (np.add(array, 1, out=array) for _ in range(3))

@@ -63,7 +63,7 @@ def combiner_for(
         case Aggregate() if kernel_for(combine):
             return FoldCombiner(PairBuffer(bytes_max, combine), combine)
         case Aggregate(combines_in_jobs=True):
-            return PythonCombiner(PairBuffer(bytes_max), combine, groups)
+            return PythonCombiner(combine, bytes_max, groups)
     return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, groups, sorts_values=sorts_values)
 
 
@@ -141,14 +141,16 @@ class PythonCombiner(FoldCombiner):
     States may be far larger than values, so only one exists at a time, and their rows are produced lazily.
     """
 
-    def __init__(self, buffer: PairBuffer, reducer: Aggregate, groups: GroupIterator) -> None:
-        super().__init__(buffer, reducer)
+    def __init__(self, reducer: Aggregate, bytes_max: int, groups: GroupIterator) -> None:
+        super().__init__(PairBuffer(bytes_max), reducer)
+        # The keys arrive in their final form. A cache of keys might replace 1 with True.
+        self._states = PairBuffer(bytes_max, merges_keys=False)
         self._groups = groups
 
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         batches = sorted_chunks(keys.with_values(values), sort_order(keys.encoded))
         function = UserFunction(repr(self.reducer), self._fold_group, is_plain_generator=True)
-        return _encoded_rows(self._groups.apply(function, batches), self._buffer)
+        return _encoded_rows(self._groups.apply(function, batches), self._states)
 
     def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
         rows = rows_of(keys, values, None)
