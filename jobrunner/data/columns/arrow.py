@@ -135,11 +135,11 @@ def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
     if len(batches) < 2:
         return batches
     try:
-        columns = [pa.concat_arrays(chunks) for chunks in zip(*(batch.columns for batch in batches), strict=True)]
+        rows = pa.concat_arrays([batch.to_struct_array() for batch in batches])
     except (pa.ArrowInvalid, pa.ArrowCapacityError, pa.ArrowNotImplementedError):
         middle = len(batches) // 2
         return join_batches(batches[:middle]) + join_batches(batches[middle:])
-    return [batch_of(columns, sum(map(len, batches)), batches[0].schema)]
+    return [pa.RecordBatch.from_struct_array(rows).replace_schema_metadata(batches[0].schema.metadata)]
 
 
 def pieces(sizes: Integers, bytes_max: int, *, rows_max: int = BATCH_ROWS) -> Iterator[slice]:

@@ -62,8 +62,9 @@ def take(batch: pa.RecordBatch, rows: Integers, valid: Mask | None = None) -> pa
     if not len(batch):
         return batch_of(nulls_of(batch.schema, len(rows)), len(rows))
     indices = array_of(rows.astype(np.int64, copy=False), pa.int64(), valid)
-    columns = {name: pc.take(column, indices, boundscheck=False) for name, column in columns_of(batch).items()}
-    return batch_of(columns, len(rows))
+    if not batch.num_columns:
+        return batch_of({}, len(rows))
+    return batch_of(columns_of(pc.take(batch, indices, boundscheck=False)), len(rows))
 
 
 def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:

@@ -12,7 +12,16 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, binary_column, number_column, numbers_of
+from jobrunner.data.columns.arrow import (
+    Integers,
+    Mask,
+    Words,
+    batch_of,
+    binary_column,
+    number_column,
+    numbers_of,
+    offsets_of,
+)
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import slice_with_origin
 from jobrunner.dataset.plan import HIDDEN_PREFIX, describe_taken_index
@@ -23,7 +32,7 @@ from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
 from jobrunner.support.errors import Fatal
 
-Part = tuple[int, pa.RecordBatch]  # A partition number, and rows for that partition.
+Part = tuple[int | Integers, pa.RecordBatch]  # The partition of all rows or of each row, and those rows.
 
 # The maximum recursion depth when a task's input is divided into buckets.
 LEVELS_MAX = 3
@@ -102,26 +111,14 @@ class RemoveSplitColumn(OnBatches, frozen=True):
         task().split = task().whole_split
 
 
-def split_by_partition(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
-    """Split a batch by each row's partition number, which is below `partitions.limit`. Rows keep their order."""
-    sizes = np.bincount(partitions.numbers, minlength=partitions.limit)
-    nonempty_partitions = np.flatnonzero(sizes).tolist()
-    if len(nonempty_partitions) > 1:
-        batch = take(batch, stable_order(partitions))
-    start = 0
-    for partition in nonempty_partitions:
-        yield partition, batch.slice(start, sizes[partition])
-        start += sizes[partition]
-
-
 # --- by hash ---------------------------------------------------------------------------------------------------------
 
 
-def _split_by_hash(batch: pa.RecordBatch, keys: Sequence[str], *, partitions: int, seed: int) -> Iterable[Part]:
+def hash_partitions(batch: pa.RecordBatch, keys: Sequence[str], *, partitions: int, seed: int = 0) -> Integers:
+    """Return the partition of each row."""
     if partitions == 1:
-        return [(0, batch)]
-    numbers = partition_of(row_hashes(batch, keys, seed=seed), partitions)
-    return split_by_partition(batch, Codes(numbers.astype(np.int64), partitions))
+        return np.zeros(len(batch), np.int64)
+    return partition_of(row_hashes(batch, keys, seed=seed), partitions).astype(np.int64)
 
 
 class ByHash(Partitioner, frozen=True):
@@ -129,7 +126,7 @@ class ByHash(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         for batch in filter(len, items):
-            yield from _split_by_hash(batch, self.keys, partitions=task().output_partitions, seed=0)
+            yield hash_partitions(batch, self.keys, partitions=task().output_partitions), batch
 
 
 def bucket_count(size: int, bytes_max: int) -> int:
@@ -144,8 +141,12 @@ def spill_buckets(
     spool = open_spool()
     spilled = [SpilledBatches(spool) for _ in range(buckets)]
     for chunk, _ in chunks(batches, task().buffer_bytes // 4):
-        for number, part in _split_by_hash(chunk, keys, partitions=buckets, seed=level + 1):
-            spilled[number].append(part)
+        numbers = hash_partitions(chunk, keys, partitions=buckets, seed=level + 1)
+        ordered = take(chunk, stable_order(Codes(numbers, buckets)))
+        bounds = offsets_of(np.bincount(numbers)).tolist()
+        for bucket, (start, end) in zip(spilled, pairwise(bounds), strict=False):
+            if start < end:
+                bucket.append(ordered.slice(start, end - start))
     return spilled
 
 

@@ -66,9 +66,9 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
 )
 from jobrunner.dataset.tables.columns import is_condition, shown_row
-from jobrunner.dataset.tables.exchange import ByHash, EdgeBatches, Part, Partitioner, split_by_partition
+from jobrunner.dataset.tables.exchange import ByHash, EdgeBatches, Part, Partitioner, hash_partitions
 from jobrunner.dataset.tables.joins import HashJoin, ShuffleJoin
-from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
+from jobrunner.dataset.tables.keys import SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.tables.sorting import sorted_batches
 from jobrunner.engine.functions.context import StoredBatches, dismiss, task
 from jobrunner.protocol.values import FOOTPRINT
@@ -91,7 +91,6 @@ _FILE = f"{HIDDEN_PREFIX}file"
 _ROW = f"{HIDDEN_PREFIX}row"
 
 _RANGES = f"{HIDDEN_PREFIX}ranges"  # The only column of a batch with encoded KeyRanges.
-_HASH_COLUMN_PREFIX = f"{HIDDEN_PREFIX}hashed_"
 
 # Marks an old row that matches a new row, but wins against it and so stays unchanged.
 _KEPT_ROW = -1
@@ -256,13 +255,13 @@ class ByMergeKey(Partitioner, frozen=True):
                 yield from ByHash(self.rule.on).run(iter([batch]))
             else:
                 key_ranges = {}
-                yield from _partition_by_value(batch, self.rule.on)
+                yield _partitions_by_value(batch, self.rule.on), batch
         if key_ranges is not None:
             message = _ranges_batch(key_ranges)
             yield from ((partition, message) for partition in range(partitions))
 
 
-def _partition_by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Part]:
+def _partitions_by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Integers:
     """Partition rows whose keys have no common type yet. 1, 1.0 and Decimal("1.00") get the same partition."""
     hash_columns = {}
     for name in on:
@@ -273,9 +272,8 @@ def _partition_by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Pa
             # Drop the fraction, because its conversion to float would depend on the decimal's scale.
             integer_part = column.cast(pa.decimal256(76, 0), safe=False)
             column = integer_part.cast(pa.float64(), safe=False)
-        hash_columns[_HASH_COLUMN_PREFIX + name] = column
-    for partition, part in ByHash(tuple(hash_columns)).run(iter([with_columns(batch, hash_columns)])):
-        yield partition, select_columns(part, batch.schema.names)
+        hash_columns[name] = column
+    return hash_partitions(batch_of(hash_columns, len(batch)), on, partitions=task().output_partitions)
 
 
 def _intervals(column: pa.Array, count: int) -> list[Interval]:
@@ -400,9 +398,7 @@ class Decide(Operator, frozen=True):
             winners, locations = selector.decide(batch)
             _check_replaceable(locations, files)
             yield writer, winners
-            yield from split_by_partition(
-                locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions)
-            )
+            yield numbers_of(locations.column(_FILE)) % partitions, locations
 
     def _matching_old_rows(self, old: StoredBatches, new: EdgeBatches) -> Iterator[pa.RecordBatch]:
         if not old.rows:

@@ -36,8 +36,8 @@ from jobrunner.dataset.tables.batches import (
     take_in_pieces,
     with_columns,
 )
-from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Partitioner, broadcast, split_by_partition
-from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
+from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Partitioner, broadcast
+from jobrunner.dataset.tables.keys import SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.total_order import BOUND_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
@@ -288,7 +288,7 @@ class ByRange(Partitioner, frozen=True):
                 continue
             if bounds is None:
                 bounds = _RangeBoundaries(self, concatenated(list(broadcast(self.edges))), partitions)
-            yield from split_by_partition(batch, Codes(bounds.partitions_of(batch), partitions))
+            yield bounds.partitions_of(batch), batch
 
 
 class _RangeBoundaries:

@@ -36,7 +36,7 @@ SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
 # The version of the row encoding and the key hash. Different versions must never mix.
-ROWS_VERSION: Final = 3
+ROWS_VERSION: Final = 4
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
 
@@ -123,6 +123,10 @@ class PartitionFile:
     def write(self, data: bytes | memoryview) -> None:
         self._checksum = crc32(data, self._checksum)
         self.position += self._file.write(data)
+
+    def write_all(self, pieces: Iterable[bytes | memoryview]) -> None:
+        for piece in pieces:
+            self.write(piece)
 
     def end(self, rows: int) -> None:
         """End the current partition, which has `rows` rows, and start the next."""
@@ -409,7 +413,7 @@ class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     first: int
     end: int
     maps: list[tuple[int, int, int]]  # The task number, attempt number and fencing token of each map.
-    rows_version: Literal[3]  # ROWS_VERSION
+    rows_version: Literal[4]  # ROWS_VERSION
 
 
 class BlockStatus(IntEnum):

@@ -22,7 +22,6 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Bytes, Integers, numbers_of
-from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.support.errors import CorruptData, TaskError
 
 # Codec, whether the body starts with null masks, layout (an id of the column types), rows, stored size, full size.
@@ -94,7 +93,8 @@ class ColumnEncoder:
 
     def __init__(self, columns: Sequence[pa.Array], bounds: list[int]) -> None:
         self.has_nulls = any(column.null_count for column in columns)
-        self._bounds = bounds
+        self._bounds = np.array(bounds)
+        self._positions: dict[int, list[int]] = {}  # Of the bounds, by the width of a value.
         self._sections: list[tuple[memoryview, list[int]]] = []  # The bytes, and the position of each bound in them.
         if self.has_nulls:
             masks = _null_masks(columns)
@@ -120,7 +120,9 @@ class ColumnEncoder:
             self._add_fixed(memoryview(buffers[1] or b"")[column.offset * width :], width=width)
 
     def _add_fixed(self, data: memoryview, *, width: int) -> None:
-        self._sections.append((data, [bound * width for bound in self._bounds]))
+        if width not in self._positions:
+            self._positions[width] = (self._bounds * width).tolist()
+        self._sections.append((data, self._positions[width]))
 
     def pieces(self, number: int) -> list[memoryview]:
         """Return the body for the rows from `bounds[number]` to the next bound."""
@@ -140,10 +142,10 @@ def _mask_bytes(columns: int) -> int:
     return (columns + 7) // 8
 
 
-def write_frame(
-    file: PartitionFile, pieces: list[memoryview], *, layout: int, rows: int, has_nulls: bool, compression: str
-) -> int:
-    """Append a frame whose body consists of `pieces`, and return the uncompressed size of the body.
+def encode_frame(
+    pieces: list[memoryview], *, layout: int, rows: int, has_nulls: bool, compression: str
+) -> list[bytes | memoryview]:
+    """Return the pieces of a frame whose body consists of `pieces`.
 
     The body is stored as it is if it compresses poorly. Raises TaskError if it has 4 GiB or more.
     """
@@ -154,24 +156,19 @@ def write_frame(
     if codec and _is_worth_compressing(pieces, size, codec):
         compressed = _codec(codec).compress(b"".join(pieces))
         if len(compressed) < size:
-            file.write(HEADER.pack(codec, has_nulls, layout, rows, len(compressed), size))
-            file.write(memoryview(compressed))
-            return size
+            return [HEADER.pack(codec, has_nulls, layout, rows, len(compressed), size), memoryview(compressed)]
+
     header = HEADER.pack(0, has_nulls, layout, rows, size, size)
     if size < _LARGE_BODY_BYTES:
-        file.write(b"".join([header, *pieces]))
-    else:
-        file.write(header)
-        for piece in pieces:
-            file.write(piece)
-    return size
+        return [b"".join([header, *pieces])]
+    return [header, *pieces]
 
 
 def _is_worth_compressing(pieces: list[memoryview], size: int, codec: int) -> bool:
     """For a large body, estimate from samples whether compression saves 20%, the minimum that is worth the CPU time."""
     if not _COMPRESSED_BYTES_MIN <= size <= _COMPRESSED_BYTES_MAX:
         return False
-    if size < _LARGE_BODY_BYTES:
+    if size < max(_LARGE_BODY_BYTES, len(pieces) * _SAMPLE_BYTES):
         return True
     estimate = 0
     for piece in filter(len, pieces):

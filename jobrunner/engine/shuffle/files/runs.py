@@ -23,9 +23,9 @@ from jobrunner.engine.shuffle.files.frames import (
     Frame,
     FrameHeader,
     decode_columns,
+    encode_frame,
     frames_in,
     parse_header,
-    write_frame,
 )
 from jobrunner.engine.shuffle.kernels.columns import (
     ENCODED,
@@ -249,9 +249,9 @@ class _PairFrameWriter:
             return 0
         pieces = self._encoder.pieces(number)
         has_nulls = self._encoder.has_nulls
-        return write_frame(
-            file, pieces, layout=self._layout, rows=rows, has_nulls=has_nulls, compression=self._compression
-        )
+        frame = encode_frame(pieces, layout=self._layout, rows=rows, has_nulls=has_nulls, compression=self._compression)
+        file.write_all(frame)
+        return sum(map(len, pieces))
 
 
 def write_partition(file: PartitionFile, batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> None:

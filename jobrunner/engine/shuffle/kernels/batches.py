@@ -7,7 +7,7 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, cast_bytes, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, batch_of, cast_bytes, number_column, numbers_of
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.system.imports import pc
 
@@ -26,12 +26,12 @@ def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
 
 def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield slices with their `batch_bytes`. A slice exceeds `bytes_max` only if cutting would not shrink it."""
-    batch = _with_used_dictionaries(batch)
+    batch = with_used_dictionaries(batch)
     size = batch_bytes(batch)
     if len(batch) > rows_max or (len(batch) > 1 and size > bytes_max):
         middle = len(batch) // 2
         halves = (batch.slice(0, middle), batch.slice(middle, len(batch) - middle))
-        halves = (_with_used_dictionaries(halves[0]), _with_used_dictionaries(halves[1]))
+        halves = (with_used_dictionaries(halves[0]), with_used_dictionaries(halves[1]))
         # Each half would repeat most of the bytes.
         is_shared = 2 * sum(map(batch_bytes, halves)) > 3 * size
         if len(batch) > rows_max or not is_shared:
@@ -41,7 +41,7 @@ def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterat
     yield batch, size
 
 
-def _with_used_dictionaries(batch: pa.RecordBatch) -> pa.RecordBatch:
+def with_used_dictionaries(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Drop unused dictionary entries where they outnumber the rows, since every stored batch has its own dictionary."""
     for number, data_type in enumerate(batch.schema.types):
         if not isinstance(data_type, pa.DictionaryType) or data_type.ordered:
@@ -53,6 +53,13 @@ def _with_used_dictionaries(batch: pa.RecordBatch) -> pa.RecordBatch:
             column = pa.DictionaryArray.from_arrays(used.indices.cast(data_type.index_type), dictionary)
             batch = batch.set_column(number, batch.schema.field(number), column)
     return batch
+
+
+def take_rows(batch: pa.RecordBatch, indices: Integers) -> pa.RecordBatch:
+    """Return the rows at these indices, which must be valid."""
+    if not batch.num_columns:
+        return batch_of({}, len(indices))
+    return pc.take(batch, number_column(indices), boundscheck=False)
 
 
 def _take(array: pa.Array, indices: Integers) -> pa.Array:

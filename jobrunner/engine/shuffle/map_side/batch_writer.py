@@ -1,49 +1,58 @@
 """The writer of a block file whose partitions hold record batches, which a stage function has partitioned itself.
 
-    (partition, batch) ─► buffer ─┬─► spill file ─► block file
-                                  └──────────────► block file   (at the end, or if there is only one partition)
+    (partitions, batch) ─► chunk ─► order by partition ─► frames ─┬─► spill file ─► block file
+                                                                  └──────────────► block file
 
-Nothing is sorted or merged. A batch is encoded once, and only small batches are copied, to join them.
+Batches are collected in chunks, whose size grows with the number of partitions. Arrow digests, orders and encodes each
+column once for a whole chunk, so a further partition costs little more than slicing those bytes.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import copy_if_table, join_batches
+from jobrunner.data.columns.arrow import Integers, copy_if_table, join_batches
 from jobrunner.engine.shuffle.files.batch_blocks import BatchEncoder
 from jobrunner.engine.shuffle.files.blocks import PartitionFile, read_range
 from jobrunner.engine.shuffle.files.runs import write_partition
-from jobrunner.engine.shuffle.kernels.batches import BatchDigest, cut_batch
+from jobrunner.engine.shuffle.kernels.batches import BatchDigest, cut_batch, take_rows
 from jobrunner.engine.shuffle.map_side.writer import BlockSummary
 from jobrunner.engine.shuffle.timing import phase
 from jobrunner.protocol.values import Weights, heaviest_partitions
+from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
-# A batch of one *unit* has the plan's `batch_rows_max` rows or `batch_bytes` bytes, whichever is reached first.
-# Batches smaller than one unit are joined up to this size.
-_JOINED_UNITS = 4
+# A frame should have the plan's `batch_rows_max` rows or `batch_bytes` bytes. It is cut at this multiple of either.
+_FRAME_FACTOR_MAX = 8
 
-# Larger batches are cut.
-_BATCH_UNITS_MAX = 8
+# A chunk takes at most one of this many parts of the buffer, because ordering and encoding it need a copy.
+_BUFFER_PARTS = 4
 
 _COLUMN_BYTES = 512  # The memory of the objects that describe a buffered column.
 
-_SizedBatch = tuple[pa.RecordBatch, int]  # A batch and the size of its values in bytes.
+
+class _Chunk(msgspec.Struct):
+    """Batches with one schema that have not been encoded yet."""
+
+    batches: list[pa.RecordBatch] = []
+    partitions: list[Integers] = []  # The partition of each row.
+    rows: int = 0
+    bytes: int = 0
 
 
 class _Partition(msgspec.Struct):
-    digest: BatchDigest | None  # None for the headers.
-    buffered: list[_SizedBatch] = []
+    frames: list[bytes] = []
     spilled: list[tuple[int, int]] = []  # Offsets and lengths in the spill file.
-    rows: int = 0  # The number of rows that have been encoded.
+    rows: int = 0
 
 
 class BatchWriter:
@@ -73,12 +82,16 @@ class BatchWriter:
         self._partition_count = partitions + header_partitions
         self._plan = plan
         self._progress = progress
-        self._encoder = BatchEncoder(plan.compression)
-        self._partitions: dict[int, _Partition] = {}  # Only the partitions that have rows.
-        self._buffered_rows = 0
-        self._buffered_bytes = 0  # The size of the values alone.
-        self._memory_bytes = 0  # The size of all Arrow buffers that the batches keep alive.
-        self._shared_buffers: set[tuple[int, int]] = set()  # The address and size of each buffer behind a slice.
+        self._rows_max = _FRAME_FACTOR_MAX * plan.batch_rows_max
+        self._bytes_max = _FRAME_FACTOR_MAX * plan.batch_bytes
+        self._encoder = BatchEncoder(plan.compression, rows_max=self._rows_max, bytes_max=self._bytes_max)
+        self._chunk = _Chunk()
+        self._chunk_rows_max = partitions * plan.batch_rows_max
+        self._chunk_bytes_max = min(partitions * self._bytes_max // 2, plan.buffer_bytes // _BUFFER_PARTS)
+        self._partitions = defaultdict[int, _Partition](_Partition)  # Only the partitions that have rows.
+        self._frame_bytes = 0  # The size of the frames in memory.
+        self._rows_digest = BatchDigest()
+        self._partitions_checksum = 0
         self._files = ExitStack()
         self._block: PartitionFile | None = None
         self._spill: PartitionFile | None = None
@@ -94,117 +107,100 @@ class BatchWriter:
     @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write."""
-        return not self._partitions
+        return not self._partitions and not self._chunk.rows
 
-    def add(self, partition: int, batch: pa.RecordBatch) -> int:
-        """Append a batch to a partition, and return its number of rows, or 0 for headers."""
-        assert 0 <= partition < self._partition_count, (partition, self._partition_count)
+    def add(self, partition: int | Integers, batch: pa.RecordBatch) -> int:
+        """Append a batch to one partition, or each row to its own. Return the number of rows, or 0 for headers."""
         if not len(batch):
             return 0
+        if not isinstance(partition, np.ndarray) and partition >= self._row_partitions:
+            assert partition < self._partition_count, (partition, self._partition_count)
+            self._encode(batch, partitions=[partition], bounds=[0, len(batch)])
+            return 0
 
-        is_header = partition >= self._row_partitions
-        if partition not in self._partitions:
-            self._partitions[int(partition)] = _Partition(digest=None if is_header else BatchDigest())
-
-        rows_max = _BATCH_UNITS_MAX * self._plan.batch_rows_max
-        bytes_max = _BATCH_UNITS_MAX * self._plan.batch_bytes
-        for piece, size in cut_batch(batch, rows_max=rows_max, bytes_max=bytes_max):
-            self._buffer_batch(self._partitions[partition], piece, size)
-            has_full_batch = self._reaches_size(self._buffered_rows, self._buffered_bytes, _JOINED_UNITS)
-            is_streamed = self._partition_count == 1 and has_full_batch
-            if is_streamed or self._memory_bytes >= self._plan.buffer_bytes:
-                with phase("write"):
-                    self._write_buffered()
+        assert 0 <= np.min(partition) <= np.max(partition) < self._row_partitions, (partition, self._row_partitions)
+        # NumPy sorts narrow integers in linear time.
+        numbers = np.full(len(batch), partition, np.min_scalar_type(self._row_partitions))
+        for piece, size in cut_batch(batch, rows_max=self._rows_max, bytes_max=self._bytes_max):
+            self._collect(piece, numbers[: len(piece)], size=size)
+            numbers = numbers[len(piece) :]
 
         self._progress()
-        return 0 if is_header else len(batch)
+        return len(batch)
 
-    def _buffer_batch(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
-        memory = batch.get_total_buffer_size()
-        # A slice's buffers are much larger than its values.
-        is_slice = memory > size + size // 4
-        is_written_now = self._partition_count == 1 and self._reaches_size(len(batch), size, 1)
-        if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
+    def _collect(self, batch: pa.RecordBatch, partitions: Integers, *, size: int) -> None:
+        if self._chunk.rows and not batch.schema.equals(self._chunk.batches[0].schema, check_metadata=True):
+            self._encode_chunk()
+
+        chunk = self._chunk
+        chunk.batches.append(batch)
+        chunk.partitions.append(partitions)
+        chunk.rows += len(batch)
+        chunk.bytes += size + partitions.nbytes + _COLUMN_BYTES * (1 + batch.num_columns)
+
+        if chunk.rows >= self._chunk_rows_max or chunk.bytes >= self._chunk_bytes_max:
+            self._encode_chunk()
+        elif batch.get_total_buffer_size() > size + size // 4:
+            # A slice would keep all the buffers of its parent alive.
             with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
-                # Without a copy, the large buffers behind each slice would force a spill.
-                batch = copy_if_table(batch)
-            memory = batch.get_total_buffer_size()
-        elif is_slice:
-            memory -= self._already_counted_bytes(batch)
-        partition.buffered.append((batch, size))
-        self._buffered_rows += len(batch)
-        self._buffered_bytes += size
-        self._memory_bytes += memory + _COLUMN_BYTES * (1 + batch.num_columns)
+                chunk.batches[-1] = copy_if_table(batch)
 
-    def _already_counted_bytes(self, batch: pa.RecordBatch) -> int:
-        """Note the buffers of a slice, and return the size of those that an earlier slice has already kept alive."""
-        buffers = {
-            (buffer.address, buffer.size)
-            for column in batch.columns
-            for buffer in column.buffers()
-            if buffer is not None
-        }
-        counted = sum(size for _, size in buffers & self._shared_buffers)
-        self._shared_buffers |= buffers
-        return counted
+    def _encode_chunk(self) -> None:
+        if not self._chunk.rows:
+            return
 
-    def _reaches_size(self, rows: int, size: int, units: int) -> bool:
-        return rows >= units * self._plan.batch_rows_max or size >= units * self._plan.batch_bytes
+        with phase("write"):
+            remaining = np.concatenate(self._chunk.partitions)
+            batches = join_batches(self._chunk.batches)
+            self._chunk = _Chunk()
+            self._partitions_checksum = crc32(remaining.data, self._partitions_checksum)
 
-    def _write_buffered(self) -> None:
-        """Write all buffered batches to the spill file, or to the block file if it has only one partition."""
-        if self._partition_count == 1:
-            self._encode(self._partitions[0], self._block_file())
-        else:
-            if self._spill is None:
-                make_directories(self._spill_path.parent, levels=3)  # <job>/<slot>, or a directory in it.
-                self._spill = self._files.enter_context(PartitionFile(self._spill_path))
-            self._spills += 1
-            for partition in self._partitions.values():
-                start = self._spill.position
-                self._encode(partition, self._spill)
-                if self._spill.position > start:
-                    partition.spilled.append((start, self._spill.position - start))
-        self._buffered_rows = 0
-        self._buffered_bytes = 0
-        self._memory_bytes = 0
-        self._shared_buffers.clear()
+            while batches:
+                batch = batches.pop(0)
+                self._rows_digest.add(batch)
+                numbers, remaining = np.split(remaining, [len(batch)])
+                if (numbers[1:] < numbers[:-1]).any():
+                    order = np.argsort(numbers, kind="stable")
+                    batch = take_rows(batch, order)
+                    numbers = numbers[order]
+
+                starts = [0, *(np.flatnonzero(numbers[1:] != numbers[:-1]) + 1).tolist()]
+                self._encode(batch, partitions=numbers[starts].tolist(), bounds=[*starts, len(batch)])
+
+    def _encode(self, batch: pa.RecordBatch, *, partitions: list[int], bounds: list[int]) -> None:
+        """Append the rows from `bounds[i]` up to `bounds[i + 1]` to `partitions[i]`."""
+        for index, pieces in enumerate(self._encoder.encode(batch, bounds)):
+            partition = self._partitions[partitions[index]]
+            partition.rows += bounds[index + 1] - bounds[index]
+
+            # The first partition starts the block file, so it need not wait for any other.
+            if partitions[index] == 0:
+                self._block_file().write_all(pieces)
+            else:
+                partition.frames.append(b"".join(pieces))
+                self._frame_bytes += len(partition.frames[-1])
+            if self._frame_bytes + self._chunk_bytes_max >= self._plan.buffer_bytes:
+                self._spill_frames()
+        self._progress()
+
+    def _spill_frames(self) -> None:
+        if self._spill is None:
+            make_directories(self._spill_path.parent, levels=3)  # <job>/<slot>, or a directory in it.
+            self._spill = self._files.enter_context(PartitionFile(self._spill_path))
+
+        for partition in self._partitions.values():
+            if partition.frames:
+                partition.spilled.append((self._spill.position, sum(map(len, partition.frames))))
+                self._spill.write_all(partition.frames)
+                partition.frames = []
+        self._frame_bytes = 0
+        self._spills += 1
 
     def _block_file(self) -> PartitionFile:
         if self._block is None:
             make_directories(self._path.parent, levels=3)  # blocks/<job>/<stage>
             self._block = self._files.enter_context(PartitionFile(self._path.with_suffix(".tmp")))
         return self._block
-
-    def _encode(self, partition: _Partition, file: PartitionFile) -> None:
-        for batch in self._join_small_batches(partition.buffered):
-            if partition.digest is not None:
-                partition.digest.add(batch)
-            self._encoder.write(file, batch)
-            partition.rows += len(batch)
-            self._progress()
-        partition.buffered = []
-
-    def _join_small_batches(self, buffered: list[_SizedBatch]) -> Iterator[pa.RecordBatch]:
-        """Yield the batches, concatenating consecutive small batches that have the same schema."""
-        small: list[pa.RecordBatch] = []
-        small_rows = 0
-        small_bytes = 0
-        for batch, size in buffered:
-            is_large = self._reaches_size(len(batch), size, 1)
-            is_full = self._reaches_size(small_rows, small_bytes, _JOINED_UNITS)
-            if small and (is_large or is_full or not batch.schema.equals(small[0].schema, check_metadata=True)):
-                yield from join_batches(small)
-                small = []
-                small_rows = 0
-                small_bytes = 0
-            if is_large:
-                yield batch
-            else:
-                small.append(batch)
-                small_rows += len(batch)
-                small_bytes += size
-        yield from join_batches(small)
 
     def finish(
         self,
@@ -213,18 +209,16 @@ class BatchWriter:
         side_partitions: Sequence[Iterable[pa.RecordBatch]] = (),
     ) -> BlockSummary:
         """Complete the block file and rename it into place. `tally` returns the counters and notes to store in it."""
+        self._encode_chunk()
         with phase("write"):
             if self._spill is not None:
                 self._spill.close()
             file = self._block_file()
 
-            digests = hashlib.blake2b(digest_size=8)
             for number in range(self._partition_count):
                 rows = 0
                 if partition := self._partitions.get(number):
                     self._write_partition(partition, file)
-                    if partition.digest is not None:
-                        digests.update(number.to_bytes(8, "little") + partition.digest.digest())
                     rows = partition.rows
                 file.end(rows)
 
@@ -235,7 +229,8 @@ class BatchWriter:
 
             digest = 0
             if not self.empty:
-                digest = int.from_bytes(digests.digest(), "little")
+                content = self._rows_digest.digest() + self._partitions_checksum.to_bytes(4)
+                digest = int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
             size = file.publish(
                 self._path,
                 attempt=self._attempt,
@@ -255,4 +250,4 @@ class BatchWriter:
             for chunk in read_range(self._spill_path, offset, length):
                 file.write(chunk)
             self._progress()
-        self._encode(partition, file)
+        file.write_all(partition.frames)

@@ -201,6 +201,24 @@ def test_slices_do_not_keep_more_than_the_buffer_alive(tmp_path: Path, partition
     assert write(tmp_path, slices(), partitions)[0].rows == 80
 
 
+@pytest.mark.parametrize(
+    "column", [pa.array(["a", None, "bc"]), pa.array([[1], None, []]), pa.array(["a", "b", None]).dictionary_encode()]
+)
+def test_rows_go_to_their_own_partitions_in_few_frames(tmp_path: Path, column: pa.Array) -> None:
+    rows = batch_of(column).take(np.arange(3_000) % 3).append_column("n", pa.array(range(3_000)))
+    numbers = np.random.default_rng(0).integers(0, 300, len(rows))
+    whole, _ = write(tmp_path, [(numbers, rows)], 300)
+
+    pieces = [(numbers[start : start + 100], rows.slice(start, 100)) for start in range(0, len(rows), 100)]
+    summary, stored = write(tmp_path, pieces, 300)
+    for partition, (batch,) in enumerate(stored):
+        assert batch.to_pylist() == rows.filter(numbers == partition).to_pylist()
+    assert (summary.digest, summary.bytes) == (whole.digest, whole.bytes)
+
+    assert write(tmp_path, [(numbers[::-1], rows)], 300)[0].digest != whole.digest
+    assert write(tmp_path, [(numbers, rows[::-1])], 300)[0].digest != whole.digest
+
+
 def test_slices_of_one_parent_count_it_once(tmp_path: Path) -> None:
     parent = batch_of(np.arange(50_000))
     summary, _ = write(tmp_path, [(number, parent.slice(500 * number, 500)) for number in range(100)], 100)

@@ -41,7 +41,7 @@ print(hash_column(encode_keys({KEYS!r})).tolist())
 
 def test_hash_matches_pinned_values() -> None:
     """Otherwise a map rerun by another version would send a key to a different reducer."""
-    assert ROWS_VERSION == 3
+    assert ROWS_VERSION == 4
     assert [hex(value) for value in hash_column(encode_keys(KEYS)).tolist()] == GOLDEN
 
 
