@@ -75,7 +75,7 @@ def test_statistics_of_other_numbers_are_ignored(tmp_path):
 def test_old_writer_is_trusted_only_for_signed_integers(tmp_path):
     write_groups(tmp_path, ["a", "b", "c", "d"])
     path = tmp_path / "a.parquet"
-    path.write_bytes(path.read_bytes().replace(b"parquet-cpp-arrow", b"some-other-writer"))
+    path.write_bytes(path.read_bytes().replace(b"parquet-cpp-arrow", b"parquet-cpp-older"))
     assert kept(tmp_path, col("x") == "a") == [0, 1, 2, 3]
     assert kept(tmp_path, col("id") == 0) == [0, 1]
 
