@@ -37,6 +37,7 @@ _FRAME_FACTOR_MAX = 8
 # A chunk takes at most one of this many parts of the buffer, because ordering and encoding it need a copy.
 _BUFFER_PARTS = 4
 
+_FRAME_COLUMN_BYTES = 1 << 15  # With this much of each column in a frame, its fixed cost is negligible.
 _COLUMN_BYTES = 512  # The memory of the objects that describe a buffered column.
 
 
@@ -87,7 +88,7 @@ class BatchWriter:
         self._encoder = BatchEncoder(plan.compression, rows_max=self._rows_max, bytes_max=self._bytes_max)
         self._chunk = _Chunk()
         self._chunk_rows_max = partitions * plan.batch_rows_max
-        self._chunk_bytes_max = min(partitions * self._bytes_max // 2, plan.buffer_bytes // _BUFFER_PARTS)
+        self._chunk_bytes_max = plan.buffer_bytes // _BUFFER_PARTS
         self._partitions = defaultdict[int, _Partition](_Partition)  # Only the partitions that have rows.
         self._frame_bytes = 0  # The size of the frames in memory.
         self._rows_digest = BatchDigest()
@@ -138,7 +139,9 @@ class BatchWriter:
         chunk.rows += len(batch)
         chunk.bytes += size + partitions.nbytes + _COLUMN_BYTES * (1 + batch.num_columns)
 
-        if chunk.rows >= self._chunk_rows_max or chunk.bytes >= self._chunk_bytes_max:
+        # A small chunk stays in the CPU cache, but a frame has a fixed cost for each column.
+        wanted_bytes = max(self._bytes_max // 2, self._row_partitions * batch.num_columns * _FRAME_COLUMN_BYTES)
+        if chunk.rows >= self._chunk_rows_max or chunk.bytes >= min(wanted_bytes, self._chunk_bytes_max):
             self._encode_chunk()
         elif batch.get_total_buffer_size() > size + size // 4:
             # A slice would keep all the buffers of its parent alive.
