@@ -312,13 +312,13 @@ def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
     if number is not None and number < 0:
         raise SpecError(f"--id must be at least 0, not {number}")
     start_logging()
-    from jobrunner.worker.process.forkserver import start_fork_server
+    from jobrunner.worker.process.forkserver import DATASET_MODULES, JOB_MODULES, start_fork_server
 
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
 
     # Fork only if this process has the tasks' hash seed.
-    fork_server = start_fork_server(may_fork=has_hash_seed())
+    fork_server = start_fork_server(may_fork=has_hash_seed(), preload=(*JOB_MODULES, *DATASET_MODULES))
     # Claim the number after the fork, so that no child inherits the lock.
     number = _claim_number(directory, number)
     import_http()
