@@ -123,14 +123,13 @@ def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:
 
 def row_bytes(batch: pa.RecordBatch) -> Integers:
     """Return the approximate size of each row."""
-    sizes = np.ones(len(batch), np.int64)
-    for column in batch.columns:
-        sizes += _value_bytes(column)
-    return sizes
+    return np.ones(len(batch), np.int64) + sum(map(_value_bytes, batch.columns))
 
 
 def _value_bytes(column: pa.Array) -> Integers | int:
     data_type = column.type
+    if isinstance(column, pa.NumericArray):
+        return int(data_type.byte_width)
     if isinstance(column, pa.ExtensionArray):
         return _value_bytes(column.storage)
     if data_type in BYTE_STRINGS:

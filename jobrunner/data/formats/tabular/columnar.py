@@ -185,17 +185,20 @@ class ColumnarSource(FileSource):
         `undecoded` maps each column that jobrunner cannot decode to the name of its unsupported type.
         `wanted`, if given, has the columns that a dataset needs. The file may lack some of those.
         """
+        stored_names = set(names)
         if wanted is not None:
-            available_names = [name for name in wanted.names if name in names]
+            available_names = [name for name in wanted.names if name in stored_names]
             self._check_decodable(file, available_names, undecoded)
             return available_names
         self._check_decodable(file, self.format.columns or names, undecoded)
-        if missing := [name for name in self.format.columns if name not in names and name not in file_columns(file)]:
+        if missing := [
+            name for name in self.format.columns if name not in stored_names and name not in file_columns(file)
+        ]:
             message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
             raise BadInput(message, url=file.url, offset=0)
         if not self.format.columns:
             return None
-        return [name for name in self.format.columns if name in names]
+        return [name for name in self.format.columns if name in stored_names]
 
     def _check_decodable(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> None:
         for name, type_name in undecoded.items():

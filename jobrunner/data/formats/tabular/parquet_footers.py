@@ -88,7 +88,8 @@ class Footer:
 
     def leaves(self, names: Collection[str]) -> list[int]:
         """Return the indices of the leaf columns that store these columns."""
-        return [index for index, path in enumerate(self.paths) if path[0] in names]
+        wanted = set(names)
+        return [index for index, path in enumerate(self.paths) if path[0] in wanted]
 
     def memory_bytes(self, groups: Sequence[int], names: Collection[str]) -> int:
         """Return a conservative estimate of the in-memory size of these columns in these row groups."""

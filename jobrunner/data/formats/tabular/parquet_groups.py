@@ -94,7 +94,8 @@ class RowGroupReader:
         self._probed_row_bytes: int | None = None
         schema = source.schema_arrow
         paths = list(leaf_paths(list(schema)))
-        self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
+        names = set(schema.names if columns is None else columns)
+        self.leaves = [index for index, path in enumerate(paths) if path[0] in names]
 
         # pyarrow selects nested fields by their dotted paths, which a dot in a name would make ambiguous.
         if wanted and not any("." in name for path in paths for name in path):
