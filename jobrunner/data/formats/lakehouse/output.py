@@ -17,8 +17,8 @@ from jobrunner.support.extras import NeedsExtra
 if TYPE_CHECKING:
     from jobrunner.data.formats.values.known_columns import KnownColumns
 
-# A later merge rewrites each file that holds one of its keys, so files must stay small.
-_MERGED_FILE_BYTES = 64 << 20
+# A later merge rewrites each file that holds one of its keys, each in one task, so files must stay small.
+_FILE_BYTES_MAX = 48 << 20
 
 
 class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
@@ -86,7 +86,7 @@ class _PlannedTableSink(PartSink, NeedsExtra):
         return known_columns.KnownColumns(target.rows, can_grow=False, fix=fix, checked=self.format.checked_columns)
 
     def file_bytes_max(self) -> int | None:
-        return None if self.format.target.merge is None else _MERGED_FILE_BYTES
+        return _FILE_BYTES_MAX
 
 
 class _PlannedCatalogSink(_PlannedTableSink, DerivedPartitionSink):
