@@ -6,7 +6,6 @@ result for Arrow columns. Only reduce tasks merge the built-in states that grow,
 
 from __future__ import annotations
 
-import os
 import tempfile
 from array import array
 from collections.abc import Iterable, Iterator
@@ -25,8 +24,7 @@ from jobrunner.support.errors import Fatal
 from jobrunner.support.system.imports import LazyModule
 
 if TYPE_CHECKING:
-    import sqlite3
-
+    from jobrunner.dataset.tables.batches import SpilledBatches
     from jobrunner.engine.functions import keys as key_encoding
 else:
     key_encoding = LazyModule("jobrunner.engine.functions.keys")  # It imports pyarrow.
@@ -219,12 +217,11 @@ class _SpillingDistinct(reducers.Distinct):
 
 
 class _SpillingSet:
-    """A set of bytes that moves to a temporary SQLite table whenever it grows large."""
+    """A set of bytes that moves to a temporary file whenever it grows large."""
 
     def __init__(self, values: Iterable[bytes]) -> None:
         self._values = set(values)
-        self._database: sqlite3.Connection | None = None
-        self._path = ""
+        self._spilled: SpilledBatches | None = None
 
     def update(self, values: Iterable[bytes]) -> None:
         self._values.update(values)
@@ -232,25 +229,18 @@ class _SpillingSet:
             self._spill()
 
     def count(self) -> int:
-        """Return the number of values, and release the table."""
-        if self._database is None:
+        if self._spilled is None:
             return len(self._values)
+        from jobrunner.dataset.tables.aggregation import GroupingSpec, MergeGroups  # Lazy, because it imports pyarrow.
+
         self._spill()
-        (total,) = self._database.execute("SELECT count(*) FROM seen").fetchone()
-        self._database.close()
-        os.unlink(self._path)
-        return int(total)
+        distinct = MergeGroups(GroupingSpec(("value",))).run(iter([self._spilled]))
+        return sum(map(len, distinct))
 
     def _spill(self) -> None:
-        import sqlite3
+        from jobrunner.dataset.tables.batches import SpilledBatches, open_spool
 
-        if self._database is None:
-            descriptor, self._path = tempfile.mkstemp(dir=task().scratch_directory)
-            os.close(descriptor)
-            self._database = sqlite3.connect(self._path)
-            self._database.executescript(
-                "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; CREATE TABLE seen (v PRIMARY KEY) WITHOUT ROWID"
-            )
-        self._database.executemany("INSERT OR IGNORE INTO seen VALUES (?)", zip(sorted(self._values)))
+        self._spilled = self._spilled or SpilledBatches(open_spool())
+        self._spilled.append(arrow.batch_of({"value": arrow.binary_column(list(self._values))}, len(self._values)))
         self._values.clear()
         task().progress()
