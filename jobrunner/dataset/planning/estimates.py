@@ -65,6 +65,12 @@ class Estimates:
             return size.rows <= RECORDS_MAX and size.bytes <= RECORD_BYTES_MAX
         return size.bytes + _INDEX_BYTES_PER_ROW * size.rows <= TABLE_BYTES_MAX
 
+    def has_few_rows(self, node: Node) -> bool:
+        """Return whether a node is known to have so few rows that dividing them among tasks would not pay."""
+        while not self._plan.is_typed(node) and len(node.inputs) == 1 and not node.row_count.may_multiply:
+            (node,) = node.inputs
+        return (isinstance(node, nodes.ReadNode) and _has_few_items(node)) or self.is_small(node, as_records=True)
+
     def is_small_final_aggregate(self, node: Node) -> bool:
         """Return whether a node aggregates small sources, and no work follows that would gain from several tasks."""
         last = self._plan.root

@@ -4,7 +4,9 @@ See `records/transport.py`. The order of the results is the same as for rows wit
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
+import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.dataset import nodes
@@ -22,20 +24,24 @@ from jobrunner.dataset.records.transport import (
     ORDER,
     RECORD,
     RIGHT_RECORD,
+    FoldPackedWindow,
+    MergePackedWindow,
     MergeSummaries,
     Pack,
     PackedWindow,
     Unpack,
     UnpackWindow,
     computes_with_values,
+    packed_window_operator,
 )
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups
 from jobrunner.dataset.tables.columns import RowsWhere
-from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
+from jobrunner.dataset.tables.exchange import AddPositions, ByHash, ByJoinKey, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey
 from jobrunner.dataset.tables.packing import PACKED_PREFIX
 from jobrunner.dataset.tables.sorting import Sort, TopRows
+from jobrunner.dataset.tables.windows import DropHighRanks
 
 _POSITION = f"{HIDDEN_PREFIX}position"
 _RIGHT_POSITION = f"{HIDDEN_PREFIX}right_position"
@@ -59,7 +65,7 @@ class PackedPlanner:
             case nodes.DistinctNode():
                 return [self._distinct(node, *inputs, is_ordered=is_ordered)]
             case nodes.WindowNode():
-                return [self._window(node, *inputs, is_ordered=is_ordered)]
+                return self._window(node, *inputs, is_ordered=is_ordered)
 
         assert isinstance(node, nodes.JoinNode), node
         spec = self._records.with_numbered_keys(node.spec, node)
@@ -119,10 +125,18 @@ class PackedPlanner:
             branch = self._sorted(node, [branch], SortKey(KEY))
         return self._with_summary(node, branch, summary, Unpack)
 
-    def _window(self, node: nodes.WindowNode, branches: Branches, *, is_ordered: bool) -> Branch:
+    def _window(self, node: nodes.WindowNode, branches: Branches, *, is_ordered: bool) -> Branches:
         window = node.window
+        column = f"{PACKED_PREFIX if window.name == 'shift' else HIDDEN_PREFIX}result"
+        sort_keys = tuple(SortKey(name) for name, key in ((KEY, window.partition), (ORDER, window.order)) if key)
+        is_divided = node in self._plan.divided_windows
+
+        steps: list[Operator] = [AddPositions(_POSITION, branch=0)]
+        if node in self._plan.rank_bounds:
+            ranking = packed_window_operator(window, column, pa.null())
+            steps.append(DropHighRanks(ranking, sort_keys, self._plan.rank_bounds[node]))
         pack = Pack(
-            (AddPositions(_POSITION, branch=0), ByHash((KEY,)) if window.partition else StoreBatches()),
+            (*steps, ByHash((KEY,)) if window.partition and not is_divided else StoreBatches()),
             key=Key("window", window.partition, is_tuple=True) if window.partition else None,
             order=Key("window", window.order, is_tuple=True) if window.order else None,
             descending=tuple(window.descending),
@@ -133,15 +147,33 @@ class PackedPlanner:
         parents = self._packed(node, branches, pack)
         summary = self._summary(node, parents, order=pack.order)
 
-        branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=0 if pack.key else 1)).then(LoadBatches())
-        if keys := tuple(SortKey(name) for name, key in ((KEY, pack.key), (ORDER, pack.order)) if key):
-            branch = branch.then(Sort(keys))
+        if is_divided:
+            results = self._divided_window(node, parents, column=column, summary=summary)
+        else:
+            branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=0 if pack.key else 1)).then(LoadBatches())
+            if sort_keys:
+                branch = branch.then(Sort(sort_keys))
+            results = [self._with_summary(node, branch, summary, partial(PackedWindow, window, column))]
 
-        column = f"{PACKED_PREFIX if window.name == 'shift' else HIDDEN_PREFIX}result"
-        branch = self._with_summary(node, branch, summary, lambda edge: PackedWindow(window, column, edge))
-        if is_ordered:
-            branch = self._sorted(node, [branch], SortKey(_POSITION))
-        return self._with_summary(node, branch, summary, lambda edge: UnpackWindow(edge, column, node.name))
+        if is_ordered and sort_keys:
+            results = [self._sorted(node, results, SortKey(_POSITION))]
+        unpack = partial(UnpackWindow, column=column, name=node.name)
+        return [self._with_summary(node, branch, summary, unpack) for branch in results]
+
+    def _divided_window(self, node: nodes.WindowNode, parents: StageNames, *, column: str, summary: str) -> Branches:
+        window = node.window
+        stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
+        # Every row has a match, so the join uses only the names of these columns.
+        rows = TypedBranches(stored, dict.fromkeys([RECORD, _POSITION], pa.null()))
+        if node.reducer is None:
+            ranking = packed_window_operator(window, column, pa.null())
+            return self._tables.ranked_in_ranges(node, rows, (SortKey(ORDER),) if window.order else (), ranking)
+
+        keys = (KEY,) if window.partition else ()
+        folded = [self._with_summary(node, each, summary, partial(FoldPackedWindow, window, column)) for each in stored]
+        shuffled = self._tables.shuffled(TypedBranches(folded, {}), keys, node.call)
+        totals = self._with_summary(node, shuffled, summary, partial(MergePackedWindow, window, column))
+        return self._tables.with_totals(rows, TypedBranches([totals], {column: pa.null()}), keys, node.call)
 
     # --- joins -------------------------------------------------------------------------------------------------------
 
@@ -168,7 +200,9 @@ class PackedPlanner:
 
         def close(branches: Branches, key: Key, order: list[str], *, is_left: bool) -> StageNames:
             numbering = [AddPositions(name, branch=0) for name in order]
-            return self._packed(node, branches, self._join_side(node, key, *numbering, ByHash((KEY,)), is_left=is_left))
+            return self._packed(
+                node, branches, self._join_side(node, key, *numbering, ByJoinKey((KEY,)), is_left=is_left)
+            )
 
         lefts = close(left, spec.left, left_order, is_left=True)
         rights = close(right, spec.right, right_order, is_left=False)

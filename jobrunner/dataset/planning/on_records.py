@@ -40,7 +40,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.planning.known_types import TypeKeeper
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records import grouping
+from jobrunner.dataset.records import distinct_counts, grouping
 from jobrunner.dataset.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.known_types import FilterMarkedRows
@@ -230,7 +230,7 @@ class RecordPlanner:
             # A single task needs no sampling to order its keys.
             shuffle = replace(shuffle, partition=None, tasks=1)
         map_side = self.with_numbered_keys(map_side, node)
-        parents = []
+        senders = []
         branches = self._stages.limit_fan_in(branches)
         for position, branch in enumerate(branches):
             branch = with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, Key)))
@@ -243,8 +243,22 @@ class RecordPlanner:
             if isinstance(shuffle.combine, grouping.Aggregation) and shuffle.combine.may_add_arrays:
                 branch = branch.then(last, node.call)
                 last = grouping.AddArrays(shuffle.combine)
-            parents.append(self._stages.close(branch.ending_with(last, node.call)))
-        return Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
+            senders.append(branch.ending_with(last, node.call))
+
+        # With a key, there may be many small groups, each of whose values would become a pair.
+        if node in self._plan.divided_counts and not node.uses[0].key.names:
+            assert isinstance(reduce_side, grouping.FinishAggregation)
+            return self._counted_in_buckets(node, senders, reduce_side)
+        return Branch(parents=tuple(map(self._stages.close, senders)), shuffle=shuffle).then(reduce_side, node.call)
+
+    def _counted_in_buckets(self, node: Node, senders: Branches, finish: grouping.FinishAggregation) -> Branch:
+        aggregation = finish.aggregation
+        parents = self._stages.close_all(senders, distinct_counts.ByValueBucket(aggregation))
+        buckets = Branch(parents=parents, shuffle=ShuffleOptions())
+        counts = buckets.then(distinct_counts.CountBuckets(len(aggregation.results)), replace(node.call, step="values"))
+
+        total = Branch(parents=(self._stages.close(counts),), shuffle=ShuffleOptions(tasks=1))
+        return total.then(replace(finish, aggregation=distinct_counts.adding_counts(aggregation)), node.call)
 
     def _with_result_types(self, node: nodes.AggregateNode, branch: Branch) -> Branch:
         """Convert the results of aggregates to their declared types, in rows that have no schema to do so."""

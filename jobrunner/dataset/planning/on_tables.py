@@ -36,6 +36,8 @@ from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Est
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records, group_caller
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.tables.aggregation import (
+    ByKeyAndValue,
+    CountValues,
     FoldRows,
     GroupingSpec,
     MergeGroups,
@@ -53,12 +55,25 @@ from jobrunner.dataset.tables.columns import (
     ToBatches,
     Widen,
 )
-from jobrunner.dataset.tables.exchange import AddPositions, AddRandomKey, ByHash, LoadBatches, Partitioner, StoreBatches
+from jobrunner.dataset.tables.exchange import (
+    AddPositions,
+    AddRandomKey,
+    ByHash,
+    ByJoinKey,
+    LoadBatches,
+    Partitioner,
+    StoreBatches,
+)
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import BatchGroups, ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.dataset.tables.windows import (
+    AddTotals,
+    ContinueRanks,
+    DropHighRanks,
+    WindowOperator,
+    as_aggregate,
     window_operator,
 )
 from jobrunner.dataset.type_rules import key_types, type_of
@@ -307,15 +322,7 @@ class TablePlanner:
     ) -> Branch:
         """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
         stages = self._stages
-        branches = []
-        branches_to_sample = []
-        for branch in stages.limit_fan_in(table.branches):
-            key_scan = _rescan_branch(branch, [key.name for key in keys])
-            if key_scan is None:
-                branch = stages.stored(branch)
-            branches.append(branch)
-            branches_to_sample.append(key_scan or branch)
-
+        branches, branches_to_sample = self._read_twice(table.branches, [key.name for key in keys])
         samples = stages.close_all(branches_to_sample, SampleKeys(keys), _as_step(call, "sample"))
         if self._estimates.has_large_input():
             gathered = Branch(parents=samples, shuffle=ShuffleOptions(tasks=1, keeps_order=True))
@@ -329,6 +336,16 @@ class TablePlanner:
 
         shuffle = ShuffleOptions(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
+
+    def _read_twice(self, branches: Sequence[Branch], names: Sequence[str]) -> tuple[list[Branch], list[Branch]]:
+        """Return branches with all columns, and others with at least the columns `names` of the same rows."""
+        whole = []
+        narrow = []
+        for branch in self._stages.limit_fan_in(branches):
+            rescan = _rescan_branch(branch, names)
+            whole.append(branch if rescan else self._stages.stored(branch))
+            narrow.append(rescan or whole[-1])
+        return whole, narrow
 
     def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
         return self._stages.close_all(self._stages.limit_fan_in(table.branches), ByHash(tuple(keys)), call)
@@ -399,16 +416,27 @@ class TablePlanner:
     ) -> TypedBranches:
         keys = merge.grouping.keys
         folded = table.then(FoldRows(merge.grouping), node.call)
+        if node in self._plan.divided_counts:
+            parents = self._stages.close_all(self._stages.limit_fan_in(folded.branches), ByKeyAndValue(merge.grouping))
+            by_value = Branch(parents=parents, shuffle=ShuffleOptions())
+            folded = replace(
+                folded, branches=[by_value.then(CountValues(merge.grouping), _as_step(node.call, "values"))]
+            )
+            merge = replace(merge, has_counts=True)
+
         sorts_in_one_task = is_ordered and self._estimates.is_small_final_aggregate(node)
-        if keys and not sorts_in_one_task:
-            branch = Branch(parents=self._by_hash(folded, keys, node.call), shuffle=ShuffleOptions())
-        else:
-            parents = self._stages.close_all(self._stages.limit_fan_in(folded.branches), StoreBatches())
-            branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
+        branch = self.shuffled(folded, () if sorts_in_one_task else keys, node.call)
         groups = TypedBranches([branch.then(merge, node.call)], types)
         if is_ordered:
             return groups.ordered_by(list(map(SortKey, keys)), node.call)
         return groups
+
+    def shuffled(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> Branch:
+        """Return an empty branch whose tasks each get all rows of some keys. Without keys, there is one task."""
+        if keys:
+            return Branch(parents=self._by_hash(table, keys, call), shuffle=ShuffleOptions())
+        parents = self._stages.close_all(self._stages.limit_fan_in(table.branches), StoreBatches())
+        return Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
 
     def _result_columns(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
@@ -435,9 +463,7 @@ class TablePlanner:
         schema = self._plan.row_schemas[node]
         keys = node.key.names
         inputs = dict(zip(keys, node.key.values, strict=True))
-        results = self._result_columns(node, inputs=inputs)
-        states = {state.name: state for result in results for state in result.states}
-        merge = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
+        merge = MergeGroups.of(keys, self._result_columns(node, inputs=inputs))
         projected = self._project(self.in_order(table), inputs)
         return self._grouped(node, projected, merge, schema.types, is_ordered=is_ordered)
 
@@ -486,35 +512,93 @@ class TablePlanner:
             arrangement = arrangement_for(window, node.inputs[0], self._plan, table.windows)
             table = replace(table, windows={**table.windows, node: None})
 
-        if node.name not in self._plan.columns(node):
+        divided = self._plan.divided_windows.get(node)
+        computed = [each for each in divided or [node] if each.name in self._plan.columns(node)]
+        if not computed:
             return table if is_ordered else self.unordered(table)
         if not is_ordered and node.uses[0].order is OrderUse.KEPT:
             table = self.unordered(table)
 
         table, keys = self._with_keys(table, node.partition)
         table, order = self._with_keys(table, Key("window", window.order))
-        table, arguments = self._with_keys(table, Key("window", window.arguments))
-        sort_keys = [
-            *map(SortKey, keys),
-            *map(partial(SortKey, nulls_last=True), order, window.descending),
-            *table.order,
-        ]
+        order_keys = tuple(map(partial(SortKey, nulls_last=True), order, window.descending))
+        sort_keys = (*map(SortKey, keys), *order_keys, *table.order)
 
-        if arrangement is Arrangement.SCATTERED:
-            table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered)
-        if arrangement is Arrangement.SCATTERED or (arrangement is Arrangement.PARTITIONED and node.reducer is None):
-            table = replace(table, windows={node: window})
-            if sort_keys:
-                table = table.then(Sort(tuple(sort_keys)))
+        operators = []
+        for each in computed:
+            table, arguments = self._with_keys(table, Key("window", each.window.arguments))
+            source = arguments[0] if arguments else None
+            source_type = pa.null() if source is None else table.types[source]
+            operators.append(
+                window_operator(
+                    each.window, each.name, keys=tuple(keys), order=tuple(order), source=source, source_type=source_type
+                )
+            )
 
-        types = table.types | {node.name: self._plan.row_schemas[node].types[node.name]}
-        source = arguments[0] if arguments else None
-        source_type = pa.null() if source is None else types[source]
-        operator = window_operator(
-            window, node.name, keys=tuple(keys), order=tuple(order), source=source, source_type=source_type
-        )
-        table = table.then(operator, node.call, types=types)
+        if divided and node.reducer is not None:
+            table = self._reduced_in_parts(table, as_aggregate(operators), node.call, keeps_order=is_ordered)
+        elif divided:
+            range_keys = sort_keys if window.name == "row_number" else order_keys
+            table = self._with_positions(table) if is_ordered and range_keys else table
+            table = replace(table, branches=self.ranked_in_ranges(node, table, range_keys, *operators), windows={})
+        else:
+            if arrangement is Arrangement.SCATTERED:
+                if node in self._plan.rank_bounds:
+                    table = table.then(DropHighRanks(operators[0], sort_keys, self._plan.rank_bounds[node]))
+                table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered)
+            if arrangement is Arrangement.SCATTERED or (
+                arrangement is Arrangement.PARTITIONED and node.reducer is None
+            ):
+                table = replace(table.then(Sort(sort_keys)) if sort_keys else table, windows={node: window})
+            table = table.then(operators[0], node.call)
+
+        result_types = self._plan.row_schemas[node].types
+        table = replace(table, types=table.types | {each.name: result_types[each.name] for each in computed})
         return replace(table, order_call=node.call) if is_ordered else self.unordered(table)
+
+    def _reduced_in_parts(
+        self, table: TypedBranches, merge: MergeGroups, call: CallSite, *, keeps_order: bool
+    ) -> TypedBranches:
+        """Compute reducers over a window as an aggregate and a join. With `keeps_order`, a sort can undo the join."""
+        grouping = merge.grouping
+        sources = [state.source for state in grouping.states if state.source is not None]
+        whole, narrow = self._read_twice(table.branches, [*grouping.keys, *sources])
+        totals_call = replace(call, step="totals")
+        folded = TypedBranches(narrow, {}).then(FoldRows(grouping), totals_call)
+        totals = self.shuffled(folded, grouping.keys, totals_call).then(merge, totals_call)
+
+        table = replace(table, branches=whole, windows={})
+        if keeps_order and grouping.keys:
+            table = self._with_positions(table)
+        results = TypedBranches([totals], {result.name: result.type for result in merge.results})
+        return replace(table, branches=self.with_totals(table, results, grouping.keys, call))
+
+    def with_totals(
+        self, table: TypedBranches, totals: TypedBranches, keys: tuple[str, ...], call: CallSite
+    ) -> list[Branch]:
+        """Give each row the columns of the one row of `totals` with its key. Without keys, the rows stay in place."""
+        if not keys:
+            stored = self._stages.close_all(totals.branches, StoreBatches())
+            receivers = [self._stages.with_broadcasts(branch, stored) for branch in table.branches]
+            return [receiver.then(AddTotals(edge), call) for receiver, (edge,) in receivers]
+
+        lefts = self._by_hash(table, keys, call)
+        rights = self._stages.close_all(totals.branches, ByHash(keys))
+        join = HashJoin("left", keys, keys, pa.schema(table.types), pa.schema(totals.types), nulls_match=True)
+        shuffle = ShuffleOptions(sides=(tuple(range(len(lefts))),))
+        return [Branch(parents=(*lefts, *rights), shuffle=shuffle).then(ShuffleJoin(join, len(lefts)), call)]
+
+    def ranked_in_ranges(
+        self, node: nodes.WindowNode, table: TypedBranches, keys: tuple[SortKey, ...], ranking: WindowOperator
+    ) -> list[Branch]:
+        """Sort all rows by `keys` in many tasks, and rank them as one partition."""
+        branches = table.branches
+        if keys:
+            # Rows that share a rank must be in one task.
+            ranges = self._by_range(table, keys, node.call, breaks_ties=node.window.name == "row_number")
+            branches = [ranges.then(Sort(keys), node.call)]
+        merged = self._stages.limit_fan_in(branches)
+        return self._stages.numbered(merged, lambda _, edges, index: ContinueRanks(edges, index, ranking), node.call)
 
     def _in_partitions(
         self, table: TypedBranches, keys: Sequence[str], call: CallSite, *, keeps_order: bool
@@ -678,7 +762,7 @@ class TablePlanner:
         if needs_only_keys:
             # One row for each key is enough, which also removes skew.
             table = table.then(FoldRows(GroupingSpec(side.keys)))
-        partitioner: Partitioner = ByHash(side.keys)
+        partitioner: Partitioner = ByJoinKey(side.keys)
         if node.key_set is not None and node.key_set.side == position:
             partitioner = side.collecting_keys(partitioner, node.key_set)
         stages = self._stages.close_all(self._stages.limit_fan_in(table.branches), partitioner, node.call)

@@ -33,6 +33,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.key_filters import with_key_filters
 from jobrunner.dataset.planning.pushdown import push_down_filters
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.planning.skew import bound_ranks, divide_distinct_counts, divide_windows
 from jobrunner.dataset.planning.struct_fields import prune_struct_fields
 
 
@@ -235,4 +236,7 @@ RULES = (
     prune_columns,
     broadcast_small_sides,
     filter_by_join_keys,
+    bound_ranks,
+    divide_windows,
+    divide_distinct_counts,
 )

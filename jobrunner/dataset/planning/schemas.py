@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 
 import msgspec
@@ -15,7 +15,7 @@ from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.lineage import EVERY_COLUMN, Derivation, RowSchema
-from jobrunner.dataset.nodes import JoinNode, ReadNode, joins_of, reads_of
+from jobrunner.dataset.nodes import JoinNode, ReadNode, WindowNode, joins_of, reads_of
 from jobrunner.dataset.plan import (
     HIDDEN_PREFIX,
     InputRole,
@@ -48,6 +48,10 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     keeps_sources: bool = False  # Whether each source needs a stage of its own, as for a trial's `limit`.
     used: Mapping[Node, Set[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
+    # The decisions of `skew.py`.
+    rank_bounds: Mapping[Node, int] = {}  # The greatest rank of a window that later filters may keep.
+    divided_windows: Mapping[Node, Sequence[WindowNode]] = {}  # With all the windows that each node computes.
+    divided_counts: Set[Node] = frozenset()
     unparsed: Mapping[str, pa.DataType] = {}  # CSV columns that stay text until written, with their final types.
     _pruned: dict[Node, PrunedSource] = {}
 

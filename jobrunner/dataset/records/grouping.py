@@ -288,14 +288,16 @@ class Aggregation(msgspec.Struct, frozen=True):
         if len(first_values) < ROWS_PER_GROUP_MIN:
             return zip(repeat(key), first_values)
 
-        all_partials = self._as_partials(key, chain(first_values, rest))
-        if self.custom:
-            all_partials = self._with_custom_states_last(key, all_partials)
-        return zip(repeat(key), all_partials)
+        return zip(repeat(key), self.combine(key, chain(first_values, rest)))
+
+    def combine(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
+        """Yield the partial results of a group's values, in the form in which they cross a shuffle."""
+        all_partials = self._as_partials(key, values)
+        return self._with_custom_states_last(key, all_partials) if self.custom else all_partials
 
     def _with_custom_states_last(self, key: object, all_partials: Iterator[Partials]) -> Iterator[Partials]:
         """Merge the states of the user's aggregates, which may be large, and serialize them in the last item."""
-        previous = next(all_partials)
+        previous = next(all_partials, None) or Partials([()] * len(self.results))
         for partials in all_partials:
             for number, result in enumerate(self.results):
                 # A built-in state that grows may spill when it is merged, and could then not be shuffled.

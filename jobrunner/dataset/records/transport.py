@@ -32,11 +32,12 @@ from jobrunner.dataset.records.field_notes import FIELDS_MAX
 from jobrunner.dataset.records.key_columns import ChunkKeys, canonical_keys, distinct_keys, join_keys, sort_keys
 from jobrunner.dataset.records.key_families import KeyFamily, check_families, families_of
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, PackedColumn
+from jobrunner.dataset.tables.aggregation import FoldRows
 from jobrunner.dataset.tables.batches import chunks, piece_bytes, with_columns
 from jobrunner.dataset.tables.exchange import Part, broadcast
 from jobrunner.dataset.tables.keys import SortKey, sort_order
 from jobrunner.dataset.tables.packing import PACKED_PREFIX, pickled, unpacked
-from jobrunner.dataset.tables.windows import window_operator
+from jobrunner.dataset.tables.windows import WindowOperator, as_aggregate, window_operator
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.reducers import Count
 from jobrunner.support.errors import Fatal, SpecError
@@ -248,22 +249,21 @@ class PackedWindow(OnBatches, frozen=True):
         window = self.window
         try:
             source_type = self._common_type(list(summary.argument_types))
-            if window.arguments and window.name != "shift":
-                items = (with_columns(rows, {ARGUMENT: self._converted(rows[ARGUMENT], source_type)}) for rows in items)
-
-            operator = window_operator(
-                window,
-                self.name,
-                keys=(KEY,) if window.partition else (),
-                order=(ORDER,) if window.order else (),
-                source=ARGUMENT if window.arguments else None,
-                source_type=source_type,
-            )
-            yield from operator.run(items)
+            yield from self._apply(packed_window_operator(window, self.name, source_type), items, source_type)
         except ColumnTypeError as error:
             raise Fatal(f"{window}: {error.reason or error}") from None
         except SpecError as error:
             raise Fatal(str(error)) from None
+
+    def _apply(
+        self, operator: WindowOperator, items: Iterator[pa.RecordBatch], source_type: pa.DataType
+    ) -> Iterator[pa.RecordBatch]:
+        return operator.run(self._with_typed_argument(items, source_type))
+
+    def _with_typed_argument(self, items: Iterator[pa.RecordBatch], data_type: pa.DataType) -> Iterator[pa.RecordBatch]:
+        if not self.window.arguments or self.window.name == "shift":
+            return items
+        return (with_columns(rows, {ARGUMENT: self._converted(rows[ARGUMENT], data_type)}) for rows in items)
 
     def _converted(self, column: pa.Array, data_type: pa.DataType) -> pa.Array:
         if not computes_with_values(self.window):
@@ -277,6 +277,38 @@ class PackedWindow(OnBatches, frozen=True):
             with suppress(NoCommonType):
                 return reduce(wider_type, types, pa.null())
         raise ColumnTypeError(f"the values have the types {', '.join(map(str, types))}; cast() them to one")
+
+
+class FoldPackedWindow(PackedWindow, frozen=True):
+    """The map side of the aggregate that computes a reducer over a window."""
+
+    def _apply(
+        self, operator: WindowOperator, items: Iterator[pa.RecordBatch], source_type: pa.DataType
+    ) -> Iterator[pa.RecordBatch]:
+        without_records = (batch.drop_columns([RECORD]) for batch in items)
+        return FoldRows(as_aggregate([operator]).grouping).run(self._with_typed_argument(without_records, source_type))
+
+
+class MergePackedWindow(PackedWindow, frozen=True):
+    """The reduce side of that aggregate."""
+
+    takes = "stored"
+
+    def _apply(
+        self, operator: WindowOperator, items: Iterator[StoredBatches], source_type: pa.DataType
+    ) -> Iterator[pa.RecordBatch]:
+        return as_aggregate([operator]).run(items)
+
+
+def packed_window_operator(window: WindowCall, name: str, source_type: pa.DataType) -> WindowOperator:
+    return window_operator(
+        window,
+        name,
+        keys=(KEY,) if window.partition else (),
+        order=(ORDER,) if window.order else (),
+        source=ARGUMENT if window.arguments else None,
+        source_type=source_type,
+    )
 
 
 def computes_with_values(window: WindowCall) -> bool:

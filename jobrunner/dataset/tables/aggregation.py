@@ -7,7 +7,9 @@ of a mean. States are columns of partial results, which can be folded again.
 
 `Distinct` and `Quantile` need all values of a group, so their values cross the shuffle in separate batches. The reduce
 task turns these into states in bounded memory, however large a group is: `Distinct` by removing duplicates, and
-`Quantile` by sorting.
+`Quantile` by sorting. To divide the values of a distinct count among tasks, another shuffle comes first:
+
+    rows ─► FoldRows ─► ByKeyAndValue ─► shuffle ─► CountValues ─► ByHash ─► shuffle ─► MergeGroups
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -52,7 +54,15 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
 )
 from jobrunner.dataset.tables.columns import shown_row
-from jobrunner.dataset.tables.exchange import LEVELS_MAX, EdgeBatches, bucket_count, spill_buckets
+from jobrunner.dataset.tables.exchange import (
+    LEVELS_MAX,
+    EdgeBatches,
+    Part,
+    Partitioner,
+    bucket_count,
+    hash_partitions,
+    spill_buckets,
+)
 from jobrunner.dataset.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
 from jobrunner.dataset.tables.sorting import sorted_batches, with_group_starts
 from jobrunner.engine.functions import reducers
@@ -87,8 +97,8 @@ class StateColumn(msgspec.Struct, frozen=True):
 
     @property
     def values_name(self) -> str:
-        """The name of the column that carries the raw values for a distinct count or a quantile."""
-        return f"{self.name} values"
+        """The name of the column that carries the raw values for a distinct count, or for all quantiles of a source."""
+        return f"{HIDDEN_PREFIX}{self.fold}({self.source!r}) values"
 
     def start(self, rows: pa.RecordBatch, groups: Groups) -> pa.Array:
         """Fold input rows into one partial result for each group."""
@@ -228,7 +238,9 @@ class GroupingSpec(msgspec.Struct, frozen=True):
         return with_columns(take(select_columns(partials, others), groups.first_rows), states)
 
     def value_states(self) -> list[StateColumn]:
-        return [state for state in self.states if state.fold in ("distinct", "quantile")]
+        """Return one state for each column of raw values."""
+        by_name = {state.values_name: state for state in self.states if state.fold in ("distinct", "quantile")}
+        return list(by_name.values())
 
     def value_grouping(self, state: StateColumn) -> "GroupingSpec":
         """Return the grouping that removes the duplicates among the values of a distinct count."""
@@ -355,6 +367,18 @@ class FoldRows(OnBatches, frozen=True):
         return where(values, valid)
 
 
+class ByKeyAndValue(Partitioner, frozen=True):
+    """Partition the output of `FoldRows`: partial results by key, and raw values by key and value."""
+
+    grouping: GroupingSpec
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        names = [*self.grouping.keys, *(state.values_name for state in self.grouping.value_states())]
+        for batch in filter(len, items):
+            present = [name for name in names if name in batch.schema.names]
+            yield hash_partitions(batch, present, partitions=task().output_partitions), batch
+
+
 # --- the reduce side -------------------------------------------------------------------------------------------------
 
 
@@ -377,14 +401,48 @@ def _merge_partials(
     yield from folded
 
 
+def _distinct_counts(stored: StoredBatches, grouping: GroupingSpec, state: StateColumn) -> Iterator[pa.RecordBatch]:
+    """Yield keys, with numbers of distinct values in place of the values. A key may have several, which add up."""
+    for distinct in _merge_partials(_values_of(stored, state), grouping.value_grouping(state), stored):
+        groups = groups_of(distinct, grouping.keys)
+        keys = take(select_columns(distinct, grouping.keys), groups.first_rows)
+        yield with_columns(keys, {state.values_name: folding.count(None, groups)})
+
+
+def _values_of(stored: StoredBatches, state: StateColumn) -> Iterator[pa.RecordBatch]:
+    return (batch for batch in stored if state.values_name in batch.schema.names)
+
+
+class CountValues(Operator, frozen=True):
+    """Replace the values of distinct counts by their numbers, and pass on all other batches."""
+
+    grouping: GroupingSpec
+
+    takes = "stored"
+    gives = "batches"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        stored = EdgeBatches(list(items))
+        states = {state.values_name: state for state in self.grouping.states if state.fold == "distinct"}
+        yield from (batch for batch in stored if states.keys().isdisjoint(batch.schema.names))
+        for state in states.values():
+            yield from _distinct_counts(stored, self.grouping, state)
+
+
 class MergeGroups(Operator, frozen=True):
     """Merge partial results into one row per group. Without keys, the result is exactly one row."""
 
     grouping: GroupingSpec
     results: tuple[ResultColumn, ...] = ()
+    has_counts: bool = False  # The input has passed through `CountValues`.
 
     takes = "stored"  # One item for each parent stage: its batches for this task, which can be read repeatedly.
     gives = "batches"
+
+    @classmethod
+    def of(cls, keys: tuple[str, ...], results: Sequence[ResultColumn]) -> "MergeGroups":
+        states = {state.name: state for result in results for state in result.states}
+        return cls(GroupingSpec(keys, tuple(states.values())), tuple(results))
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
         stored = EdgeBatches(list(items))
@@ -402,17 +460,17 @@ class MergeGroups(Operator, frozen=True):
             yield self._result_rows(self._with_other_states(batch_of({}, 1), {}))
 
     def _from_values(self, stored: EdgeBatches, state: StateColumn) -> Iterator[pa.RecordBatch]:
-        """Yield partial results in which only `state` is not null."""
+        """Yield partial results in which only the states that share the values of `state` are not null."""
         keys = self.grouping.keys
-        values = (batch for batch in stored if state.values_name in batch.schema.names)
+        values = _values_of(stored, state)
         if state.fold == "quantile":
-            for group_keys, quantiles in _quantiles(values, keys, state):
-                yield self._with_other_states(group_keys, {state.name: number_column(quantiles)})
+            sharing = [other for other in self.grouping.states if other.values_name == state.values_name]
+            for group_keys, quantiles in _quantiles(values, keys, sharing):
+                yield self._with_other_states(group_keys, quantiles)
             return
-        for distinct in _merge_partials(values, self.grouping.value_grouping(state), stored):
-            groups = groups_of(distinct, keys)
-            group_keys = take(select_columns(distinct, keys), groups.first_rows)
-            yield self._with_other_states(group_keys, {state.name: folding.count(None, groups)})
+
+        for counts in values if self.has_counts else _distinct_counts(stored, self.grouping, state):
+            yield self._with_other_states(select_columns(counts, keys), {state.name: counts.column(state.values_name)})
 
     def _with_other_states(self, keys: pa.RecordBatch, known_states: Columns) -> pa.RecordBatch:
         schema = pa.schema([(state.name, state.type) for state in self.grouping.states])
@@ -468,9 +526,11 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
 
 
 def _quantiles(
-    values: Iterable[pa.RecordBatch], keys: Sequence[str], state: StateColumn
-) -> Iterator[tuple[pa.RecordBatch, Floats]]:
-    in_order = sorted_batches(values, [SortKey(name) for name in (*keys, state.values_name)])
+    values: Iterable[pa.RecordBatch], keys: Sequence[str], states: Sequence[StateColumn]
+) -> Iterator[tuple[pa.RecordBatch, Columns]]:
+    """Yield the keys of groups, and their quantiles. All `states` have the same source."""
+    values_name = states[0].values_name
+    in_order = sorted_batches(values, [SortKey(name) for name in (*keys, values_name)])
     open_group: _OpenGroup | None = None
     for batch, starts in with_group_starts(in_order, keys):
         if not len(starts):
@@ -480,11 +540,16 @@ def _quantiles(
         if open_group is not None:
             open_group.add(batch.slice(0, starts[0]))
             yield open_group.result()
-        numbers = numbers_of(batch.column(state.values_name))
-        low_rows, high_rows, weights = _interpolation_rows(np.diff(starts), state.argument)
-        quantiles = _interpolate(numbers[starts[:-1] + low_rows], numbers[starts[:-1] + high_rows], weights)
+
+        numbers = numbers_of(batch.column(values_name))
+        quantiles = {}
+        for state in states:
+            low_rows, high_rows, weights = _interpolation_rows(np.diff(starts), state.argument)
+            quantiles[state.name] = _interpolate(
+                numbers[starts[:-1] + low_rows], numbers[starts[:-1] + high_rows], weights
+            )
         yield take(select_columns(batch, keys), starts[:-1]), quantiles
-        open_group = _OpenGroup(batch.slice(starts[-1]), keys, state)
+        open_group = _OpenGroup(batch.slice(starts[-1]), keys, states)
     if open_group is not None:
         yield open_group.result()
 
@@ -492,27 +557,30 @@ def _quantiles(
 class _OpenGroup:
     """The sorted values of a group that may continue in later batches. The values from those batches are spilled."""
 
-    def __init__(self, start: pa.RecordBatch, keys: Sequence[str], state: StateColumn) -> None:
+    def __init__(self, start: pa.RecordBatch, keys: Sequence[str], states: Sequence[StateColumn]) -> None:
         self._start = start
         self._keys = keys
-        self._state = state
+        self._states = states
+        self._values_name = states[0].values_name
         self._rest = SpilledBatches(open_spool())
         self._rows = len(start)
 
     def add(self, batch: pa.RecordBatch) -> None:
         if len(batch):
-            self._rest.append(select_columns(batch, [self._state.values_name]))
+            self._rest.append(select_columns(batch, [self._values_name]))
             self._rows += len(batch)
 
-    def result(self) -> tuple[pa.RecordBatch, Floats]:
-        low_rows, high_rows, weights = _interpolation_rows(np.array([self._rows]), self._state.argument)
-        quantiles = _interpolate(self._value_at(low_rows[0]), self._value_at(high_rows[0]), weights)
+    def result(self) -> tuple[pa.RecordBatch, Columns]:
+        quantiles = {}
+        for state in self._states:
+            low_rows, high_rows, weights = _interpolation_rows(np.array([self._rows]), state.argument)
+            quantiles[state.name] = _interpolate(self._value_at(low_rows[0]), self._value_at(high_rows[0]), weights)
         return select_columns(self._start, self._keys).slice(0, 1), quantiles
 
     def _value_at(self, row: int) -> Floats:
         for batch in chain([self._start], self._rest):
             if row < len(batch):
-                return numbers_of(batch.column(self._state.values_name))[row : row + 1]
+                return numbers_of(batch.column(self._values_name))[row : row + 1]
             row -= len(batch)
         raise AssertionError(row)
 
@@ -524,7 +592,7 @@ def _interpolation_rows(sizes: Integers, fraction: float) -> tuple[Integers, Int
     return low_rows, np.minimum(low_rows + 1, sizes - 1), positions - low_rows
 
 
-def _interpolate(lows: Floats, highs: Floats, weights: Floats) -> Floats:
+def _interpolate(lows: Floats, highs: Floats, weights: Floats) -> pa.Array:
     with np.errstate(invalid="ignore", over="ignore"):
         interpolated = lows + (highs - lows) * weights
-    return np.where((weights == 0) | (lows == highs), lows, interpolated)
+    return number_column(np.where((weights == 0) | (lows == highs), lows, interpolated))

@@ -21,6 +21,7 @@ from jobrunner.data.columns.arrow import (
     number_column,
     numbers_of,
     offsets_of,
+    validity,
 )
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import slice_with_origin
@@ -127,6 +128,22 @@ class ByHash(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         for batch in filter(len, items):
             yield hash_partitions(batch, self.keys, partitions=task().output_partitions), batch
+
+
+class ByJoinKey(ByHash, frozen=True):
+    """Like `ByHash`, but rows whose key contains a null go to each partition in turn, since they match nothing."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        partitions = task().output_partitions
+        null_rows = 0
+        for batch in filter(len, items):
+            numbers = hash_partitions(batch, self.keys, partitions=partitions)
+            masks = [valid for name in self.keys if (valid := validity(batch.column(name))) is not None]
+            if masks:
+                rows = np.flatnonzero(~np.logical_and.reduce(masks))
+                numbers[rows] = np.arange(null_rows, null_rows + len(rows)) % partitions
+                null_rows += len(rows)
+            yield numbers, batch
 
 
 def bucket_count(size: int, bytes_max: int) -> int:

@@ -72,6 +72,7 @@ class HashJoin(msgspec.Struct, frozen=True):
     right_keys: tuple[str, ...]
     left: pa.Schema
     right: pa.Schema
+    nulls_match: bool = False  # Null is a key like any other, as in a grouping.
 
 
 class _ArrayIndex:
@@ -168,14 +169,29 @@ class _ValueIndex:
         return ids
 
 
-class _KeyIndex:
-    """Maps the distinct keys of a batch to ids in [0, size). A key that contains a null maps to _MISSING."""
+class _NullableIndex:
+    """Like `_ValueIndex`, but null has an id too."""
 
-    def __init__(self, batch: pa.RecordBatch, keys: Sequence[str]) -> None:
-        self._columns = [_ValueIndex(comparable(batch.column(name))) for name in keys]
+    def __init__(self, column: pa.Array) -> None:
+        self._index = _ValueIndex(column)
+        self.size = self._index.size + bool(column.null_count)
+
+    def find(self, column: pa.Array) -> Integers:
+        ids = self._index.find(column)
+        if self.size > self._index.size and (valid := validity(column)) is not None:
+            ids[~valid] = self._index.size
+        return ids
+
+
+class _KeyIndex:
+    """Maps the distinct keys of a batch to ids in [0, size). By default, a key with a null maps to _MISSING."""
+
+    def __init__(self, batch: pa.RecordBatch, keys: Sequence[str], *, nulls_match: bool) -> None:
+        index_class = _NullableIndex if nulls_match else _ValueIndex
+        self._columns = [index_class(comparable(batch.column(name))) for name in keys]
         self._prefixes: list[_ValueIndex] = []  # Indexes of the first two key columns, the first three, and so on.
         self.row_key_ids = self.find(batch, keys)
-        self.size = [*self._columns, *self._prefixes][-1].size
+        self.size = (self._prefixes or self._columns)[-1].size
 
     def find(self, batch: pa.RecordBatch, keys: Sequence[str]) -> Integers:
         ids = self._columns[0].find(comparable(batch.column(keys[0])))
@@ -199,7 +215,7 @@ class _HashTable:
 
     def __init__(self, spec: HashJoin, right: pa.RecordBatch) -> None:
         self._spec = spec
-        self._index = _KeyIndex(right, spec.right_keys)
+        self._index = _KeyIndex(right, spec.right_keys, nulls_match=spec.nulls_match)
         self._keys = [right.column(name) for name in spec.right_keys]
         self._right = select_columns(right, spec.right.names)
         self._is_key_matched = np.zeros(self._index.size + 1, np.bool_)  # The extra entry is for _MISSING (-1).
@@ -335,7 +351,7 @@ def _join_in_chunks(spec: HashJoin, left: StoredBatches, right: StoredBatches) -
 
 def _join_in_passes(spec: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join in the order of the left rows, and hold only the right rows that match them. Not for an outer join."""
-    index = _KeyIndex(left, spec.left_keys)
+    index = _KeyIndex(left, spec.left_keys, nulls_match=spec.nulls_match)
     matches = (where(batch, index.find(batch, spec.right_keys) != _MISSING) for batch in right)
     match_chunks = chunks(matches, task().buffer_bytes // 4)
     chunk, is_last = next(match_chunks, (None, True))

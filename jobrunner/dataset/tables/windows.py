@@ -4,13 +4,14 @@ Each operator adds one column. It carries only a few values from one batch to th
 can have any size.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
+from typing import cast
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, array_of, number_column
+from jobrunner.data.columns.arrow import Integers, array_of, number_column, numbers_of
 from jobrunner.dataset.expressions.arrays import Numbers, is_true, repeated, to_plain
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, scaled_integers, to_exact
@@ -18,15 +19,22 @@ from jobrunner.dataset.expressions.tree import RANKS, WindowCall
 from jobrunner.dataset.lineage import RowSchema
 from jobrunner.dataset.operators import OnBatches
 from jobrunner.dataset.plan import parse_field
-from jobrunner.dataset.tables.aggregation import GroupingSpec, ResultColumn, plan_reducer, result_rows
+from jobrunner.dataset.tables.aggregation import GroupingSpec, MergeGroups, ResultColumn, plan_reducer, result_rows
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
+    chunks,
+    columns_of,
     concatenated,
     open_spool,
+    piece_bytes,
+    select_columns,
+    take,
+    where,
     with_columns,
 )
 from jobrunner.dataset.tables.columns import shown_row
-from jobrunner.dataset.tables.keys import Groups, float_values, group_starts, groups_of
+from jobrunner.dataset.tables.exchange import RowNumbers, broadcast
+from jobrunner.dataset.tables.keys import Groups, SortKey, float_values, group_starts, groups_of, sort_order
 from jobrunner.dataset.tables.sorting import with_group_starts
 from jobrunner.dataset.type_rules import reduced_type
 from jobrunner.engine.functions.reducers import Sum
@@ -35,10 +43,16 @@ from jobrunner.support.errors import Fatal
 # Floats in runs up to this length are summed side by side, and longer runs one after another.
 _SHORT_RUN_ROWS = 128
 
+# Ranking a group before the shuffle pays only if it has this many rows for each one that is kept.
+_ROWS_PER_KEPT_ROW = 8
+
 
 class WindowOperator(OnBatches, frozen=True):
     name: str  # Of the new column.
     keys: tuple[str, ...]  # The columns of the partition.
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        raise NotImplementedError
 
 
 def window_operator(
@@ -68,6 +82,12 @@ def window_operator(
     field = pa.field(name, data_type)
     result = plan_reducer(reducer, source=source, source_type=source_type, result=field, shown=str(window))
     return ReducePartitions(name, keys, result)
+
+
+def as_aggregate(operators: Sequence[WindowOperator]) -> MergeGroups:
+    """Return the aggregate that computes these reducers over windows, which have the same partition."""
+    results = [cast(ReducePartitions, operator).result for operator in operators]
+    return MergeGroups.of(operators[0].keys, results)
 
 
 def _run_lengths(starts: Integers, rows: int) -> Integers:
@@ -274,3 +294,58 @@ class _OpenPartition:
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         return chain(self._batches, self._spilled)
+
+
+# --- partitions that several tasks share -----------------------------------------------------------------------------
+
+
+class DropHighRanks(OnBatches, frozen=True):
+    """Drop unsorted rows whose rank exceeds `rank_max` already among their neighbours. The others keep their order.
+
+    Further rows can only raise a rank. So all rows up to `rank_max` remain, and still outrank any other that does.
+    """
+
+    ranking: WindowOperator
+    sort_keys: tuple[SortKey, ...]  # The partition, and then the order.
+    rank_max: int
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for chunk, _ in chunks(items, piece_bytes()):
+            groups = groups_of(chunk, self.ranking.keys)
+            is_kept = (groups.sizes <= _ROWS_PER_KEPT_ROW * self.rank_max)[groups.ids]
+            if not is_kept.all():
+                is_kept[self._lowest(chunk, np.flatnonzero(~is_kept))] = True
+            yield where(chunk, is_kept)
+
+    def _lowest(self, chunk: pa.RecordBatch, rows: Integers) -> Integers:
+        keys = select_columns(chunk, [key.name for key in self.sort_keys])
+        if self.sort_keys:
+            rows = rows[sort_order(take(keys, rows), self.sort_keys)]
+        (ranked,) = self.ranking.run(iter([take(keys, rows)]))
+        return rows[numbers_of(ranked.column(self.ranking.name)) <= self.rank_max]
+
+
+class ContinueRanks(RowNumbers, frozen=True):
+    """Rank one range of a sorted dataset, starting after the rows of the earlier ranges."""
+
+    ranking: WindowOperator
+
+    takes = "batches"
+    gives = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        earlier_rows = self.first_row_index()
+        for batch in self.ranking.run(items):
+            ranks = earlier_rows + numbers_of(batch.column(self.ranking.name))
+            yield with_columns(batch, {self.ranking.name: number_column(ranks)})
+
+
+class AddTotals(OnBatches, frozen=True):
+    """Give each row the columns of the single row on a broadcast edge."""
+
+    edge: int
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        (totals,) = map(columns_of, broadcast([self.edge]))
+        for batch in items:
+            yield with_columns(batch, {name: repeated(total, len(batch)) for name, total in totals.items()})

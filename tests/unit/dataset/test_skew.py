@@ -1,0 +1,144 @@
+"""Plans that divide a hot key among tasks give the same rows, types and order as the plain plans."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from unittest import mock
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import jobrunner as jr
+from jobrunner import col as c
+from jobrunner.dataset.planning import optimizer, skew
+from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.tables import windows
+
+Step = Callable[[jr.Dataset], jr.Dataset]
+
+SCHEMA = pa.schema({"id": "int64", "key": "string", "x": "float64", "n": "int64"})
+ROWS = st.tuples(
+    st.sampled_from(["hot", "hot", "hot", "", None]),
+    st.sampled_from([None, math.nan, 0.0, 1.5, -2.0]),
+    st.sampled_from([None, 1, 2, 3]),
+)
+STEPS: dict[str, Step] = {
+    "total": lambda rows: rows.with_columns(total=jr.Sum("n").over(), rows=jr.Count().over()),
+    "totals by key": lambda rows: rows.with_columns(mean=jr.Mean("x").over("key"), low=jr.Min("n").over("key")),
+    "totals by two keys": lambda rows: rows.filter(jr.Count("n").over("key", "x") > 1),
+    "unused total": lambda rows: rows.select(a=jr.Max("key").over("x"), b=jr.Count().over("x")).drop("b"),
+    "nested totals": lambda rows: rows.with_columns(gap=jr.Max(c("n") - jr.Min("n").over()).over()),
+    "row number": lambda rows: rows.with_columns(place=jr.row_number().over(order_by=["x", "key"], descending=True)),
+    "position": lambda rows: rows.with_columns(place=jr.row_number().over()),
+    "rank": lambda rows: rows.with_columns(place=jr.rank().over(order_by="x")),
+    "top rows": lambda rows: rows.with_columns(r=jr.row_number().over("key", order_by="x")).filter(c("r") <= 2),
+    "first rows": lambda rows: rows.filter(jr.row_number().over().is_in([1, 3])),
+    "top ranks": lambda rows: rows.filter(jr.rank().over("x", order_by="n", descending=True) < 3),
+    "second rank": lambda rows: rows.filter(jr.dense_rank().over("key", order_by="x") == 2),
+    "rank and total": lambda rows: rows.select(r=jr.rank().over("key", order_by="x"), m=jr.Count().over("key")).filter(
+        c("r") == 1
+    ),
+    "replaced rank": lambda rows: (
+        rows.with_columns(r=jr.rank().over("key", order_by="x")).with_columns(r=c("n")).filter(c("r") == 1)
+    ),
+    "distinct": lambda rows: rows.aggregate(values=jr.Distinct("x")),
+    "distinct without a key": lambda rows: rows.aggregate(
+        a=jr.Distinct("x"), ids=jr.Collect("id"), b=jr.Distinct("key")
+    ),
+    "distinct by key": lambda rows: rows.groupby("x").aggregate(keys=jr.Distinct("key"), rows=jr.Count()),
+    "distinct among others": lambda rows: rows.groupby("key").aggregate(
+        a=jr.Distinct("x"), b=jr.Distinct("n"), ids=jr.Collect("id"), first=jr.First("n"), half=jr.Quantile("x", 0.5)
+    ),
+}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _no_input_is_small() -> Iterator[None]:
+    with (
+        mock.patch.object(Estimates, "has_few_rows", return_value=False),
+        mock.patch.object(windows, "_ROWS_PER_KEPT_ROW", 1),
+    ):
+        yield
+
+
+def source(kind: str, values: list[tuple[object, ...]], directory: Path) -> jr.Dataset:
+    rows = [dict(zip(SCHEMA.names, (number, *row), strict=True)) for number, row in enumerate(values)]
+    if kind == "records":
+        return jr.from_items(rows)
+    pq.write_table(pa.Table.from_pylist(rows, SCHEMA), directory / "rows.parquet", row_group_size=len(rows) // 16 + 1)
+    return jr.read_parquet(directory / "rows.parquet")
+
+
+@pytest.mark.parametrize("examples", [3, pytest.param(25, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("kind", ["table", "records"])
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.long
+def test_divided_plan_equals_plain_plan(tmp_path: Path, step: str, kind: str, examples: int) -> None:
+    plain_rules = [rule for rule in optimizer.RULES if rule.__module__ != skew.__name__]
+
+    @settings(max_examples=examples, deadline=None)
+    @given(st.lists(ROWS, min_size=20, max_size=60), st.sampled_from(["plain", "sorted", "doubled", "empty"]))
+    def check(values: list[tuple[object, ...]], start: str) -> None:
+        rows = source(kind, values, tmp_path)
+        starts = {"sorted": rows.sort("n"), "doubled": rows.union(rows), "empty": rows.filter(c("id") < 0)}
+        result = STEPS[step](starts.get(start, rows))
+
+        divided = result.to_arrow(inline=True, mappers=3, reducers=3)
+        with mock.patch.object(optimizer, "RULES", plain_rules):
+            plain = result.to_arrow(inline=True)
+        assert (divided.schema, repr(divided.to_pylist())) == (plain.schema, repr(plain.to_pylist()))
+
+    check()
+
+
+def task_number(value: object) -> int:
+    return jr.task().partition
+
+
+@pytest.mark.parametrize("kind", ["table", "records"])
+@pytest.mark.parametrize(
+    "step",
+    [
+        STEPS["total"],
+        lambda rows: rows.with_columns(total=jr.Sum("n").over("key")),
+        STEPS["row number"],
+        lambda rows: rows.join(rows.select("key"), on="key", how="outer"),
+    ],
+    ids=["total", "totals by key", "row number", "null keys"],
+)
+def test_no_task_gets_most_rows(tmp_path: Path, step: Step, kind: str) -> None:
+    rows = source(kind, [(None, 1.0, number) for number in range(4_000)], tmp_path)
+    result = step(rows).with_columns(task=jr.apply(task_number, "id", type="int64"))
+    result.write_parquet(tmp_path / "out", inline=True, slots=8, mappers=8)
+    tasks = Counter(row["task"] for row in jr.open_output(tmp_path / "out") if row["id"] is not None)
+    assert tasks.total() == 4_000 and max(tasks.values()) <= 2_100
+
+
+@pytest.mark.parametrize("kind", ["table", "records"])
+@pytest.mark.parametrize("step", ["top rows", "distinct"])
+def test_last_shuffle_has_few_rows(tmp_path: Path, step: str, kind: str) -> None:
+    rows = source(kind, [("hot", math.sqrt(number), 1) for number in range(8_000)], tmp_path)
+    stages = STEPS[step](rows).write_parquet(tmp_path / "out", inline=True, slots=4, mappers=4).status.stages
+    parents = {edge.source for edge in stages[-1].edges}
+    assert 0 < sum(stage.bytes for stage in stages if stage.name in parents) < 16_000
+
+
+def counted(value: int) -> int:
+    jr.counter("calls").add(1)
+    return value
+
+
+@pytest.mark.parametrize("kind", ["table", "records"])
+def test_functions_are_called_once_for_each_row(tmp_path: Path, kind: str) -> None:
+    rows = source(kind, [("hot", 1.0, number) for number in range(100)], tmp_path)
+    value = jr.apply(counted, "n", type="int64")
+    for result in (
+        rows.with_columns(total=jr.Sum(value).over("key")),
+        rows.with_columns(place=jr.row_number().over(order_by=value)),
+        rows.aggregate(values=jr.Distinct(value)),
+    ):
+        assert result.write_parquet(tmp_path / "out", inline=True, mode="overwrite").counters["calls"] == 100
