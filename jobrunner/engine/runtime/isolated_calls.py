@@ -54,6 +54,7 @@ from jobrunner.engine.runtime.user_code import (
     describe_failure,
     detecting_unawaited_coroutines,
 )
+from jobrunner.engine.shipping.loading.open_files import flush_each, flush_job_buffers, open_files
 from jobrunner.engine.shipping.loading.process_reuse import may_use_files
 from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.support.ids import AttemptId
@@ -95,7 +96,7 @@ class _BeginTask(msgspec.Struct, frozen=True):
 
 
 class _ChildRequest(msgspec.Struct, frozen=True):
-    method: _BeginTask | str  # "call", or one of _HOOKS.
+    method: _BeginTask | str  # "call", "flush", or one of _HOOKS.
     arguments: bytes  # One pickled row for each call.
     split: SplitInfo | UnknownSplit | None
     temporary_directory: str = ""
@@ -189,6 +190,7 @@ class FunctionProcesses:
         self.next_stream = 0  # Part of the random seed of the current task's next child.
         self._load_code = load_code
         self._prepared_positions: list[int] = []
+        self._proxies: list[_FunctionProxy] = []  # Those of the current attempt.
         self._stage_function: object = None
         self._level = IsolationLevel.NONE
         self._resize_pools: Callable[[], None] | None = None
@@ -205,10 +207,16 @@ class FunctionProcesses:
         self._stage_function = stage.function
         self.next_stream = 0
         self._prepared_positions = []
+        self._proxies = []
         self._level = level
         if level and len(user_functions(stage.function)) == 1:
             self._level = IsolationLevel.ALL
         self._resize_pools = resize_pools
+
+    def flush(self) -> None:
+        """Let the children of this attempt flush the job's files and logs."""
+        for proxy in self._proxies:
+            proxy.flush()
 
     def close(self) -> None:
         """Let each child run `close_slot()`, and wait for it."""
@@ -238,6 +246,7 @@ class FunctionProcesses:
             resize_pools=self._resize_pools,
         )
         proxy = _FunctionProxy(self, (position, self._prepared_positions.count(position)), begin, timeout_s)
+        self._proxies.append(proxy)
         prepared = FunctionTimer(function_label(function, role), is_setup=True).call(proxy.prepare)
         if timeout_s and role != "map_batches" and not limits.rate and self._may_prefetch():
             return replace(prepared, prefetch=proxy.prefetch)
@@ -270,6 +279,9 @@ class _FunctionProxy:
         hooks = {name: partial(self._call_hook, name) for name in _HOOKS if getattr(self._function, name)}
         return replace(self._function, call=self._call, is_isolated=True, **hooks)
 
+    def flush(self) -> None:
+        self._call_hook("flush")
+
     def _start(self, *, is_restart: bool) -> UserFunction:
         processes = self._processes
         if self._key in processes.children:
@@ -297,7 +309,9 @@ class _FunctionProxy:
         try:
             response = self._exchange(_ChildRequest(method, b"", self._task.split), timeout_s=0)
         except _ProcessEndedError as ended:
-            message = f"the function {ended} while it was being {'closed' if method == 'close' else 'set up'}"
+            message = (
+                f"the function {ended} while it was being {'closed' if method in ('close', 'flush') else 'set up'}"
+            )
             raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
         response.is_record_error = False
         # The first setup has already reported its counters and rows.
@@ -497,6 +511,7 @@ class _FunctionServer:
         self._is_calling = False
         self._task_scope = contextlib.ExitStack()
         self._named_rows = deque[bytes]()
+        self._files = open_files()  # They are flushed after each call, because the next one may end this process.
 
     def serve(self) -> None:
         # The attempt's log then shows the line that has crashed.
@@ -511,6 +526,7 @@ class _FunctionServer:
             try:
                 with observer.observing(**self._observer_arguments), detecting_unawaited_coroutines():
                     response = self._run(request)
+                    flush_each(self._files)
             except BaseException as error:
                 response = _ChildResponse(
                     failure=describe_failure(error), is_record_error=may_be_caused_by_record(error)
@@ -519,6 +535,7 @@ class _FunctionServer:
             self._send(response)
 
         close_slot_state()
+        flush_job_buffers()
         self._connection.send(None)
 
     def _send(self, response: _ChildResponse | None = None) -> None:
@@ -553,6 +570,9 @@ class _FunctionServer:
             return self._response_for(replace(function, call=None, **hooks))
         if request.method == "call":
             return self._make_calls(_load_all(request.arguments), request.duration_s)
+        if request.method == "flush":
+            flush_job_buffers()
+            return self._response_for(None)
         return self._response_for(getattr(self._function, request.method)())
 
     def _make_calls(self, records: list[object], duration_s: float) -> _ChildResponse:
@@ -566,6 +586,8 @@ class _FunctionServer:
 
         for record in records[:-1]:
             value, items = self._pickled(call(record))
+            if self._files:
+                flush_each(self._files)
 
             # Restart the clock first, so that the slot cannot blame the next record for this one's time.
             is_late = results.begin_call() >= deadline

@@ -36,6 +36,7 @@ from jobrunner.engine.runtime.user_code import detecting_unawaited_coroutines, f
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
+from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
@@ -66,30 +67,43 @@ class StageCode(msgspec.Struct, frozen=True):
         return self.functions.reduce if self.functions.map is None else self.functions.map
 
     def run_attempt(
-        self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        tracker: OutputTracker | None,
+        *,
+        flush: Callable[[], None] = flush_job_buffers,
     ) -> MapResult | OutputResult:
-        """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
+        """Run an attempt. Raises LostOutput and propagates errors from user code and I/O.
+
+        `flush` writes out what user code has buffered. It runs before the attempt counts as finished work.
+        """
         if not self.plan.executes_locally:
             seed_task(run.start.attempt.task, self.plan.seeds)
         # Caches that outlive a task decide which objects are identical, so pickles must not depend on that.
         set_pickling_by_value(is_on=self.reuse_processes or self.plan.has_timeouts)
         if self.plan.resume is None:
-            return self._compute(run, progress, tracker)
+            return self._compute(run, progress, tracker, flush)
         try:
-            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
+            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker, flush))
         finally:
             # Later tasks cannot inherit what this one has read.
             if not (self.stateful or self.reuse_processes):
                 opened_files.observer.forget_tasks()
 
     def _compute(
-        self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        tracker: OutputTracker | None,
+        flush: Callable[[], None],
     ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
         # The result of an interrupted attempt must not be stored for `resume` either.
         with failing_if_interrupted(), detecting_unawaited_coroutines():
             result = run_task(run, self.plan, self.functions, progress, tracker)
+            flush()
         notes = msgspec.structs.replace(
             result.notes,
             phase_us=stopwatch.spent_us(),

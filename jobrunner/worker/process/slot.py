@@ -36,6 +36,7 @@ from jobrunner.engine.runtime.user_code import (
     interrupt_for_memory,
     original_error,
 )
+from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners
@@ -127,6 +128,7 @@ class SlotProcess:
                 return
 
         close_slot_state()
+        flush_job_buffers()
         if self._function_processes is not None:
             self._function_processes.close()
 
@@ -276,7 +278,12 @@ class SlotProcess:
         tracker = OutputTracker(
             wait=partial(self._wait_for_outputs, start.token), moved=partial(self._find_moved, start.token)
         )
-        return stage.run_attempt(run, progress, tracker)
+        return stage.run_attempt(run, progress, tracker, flush=self._flush)
+
+    def _flush(self) -> None:
+        if self._function_processes is not None:
+            self._function_processes.flush()
+        flush_job_buffers()
 
     def _loaded_code(self, plan_file: str) -> JobCode:
         if self._code is None:

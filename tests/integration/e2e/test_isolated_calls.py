@@ -7,6 +7,7 @@ import random
 import re
 import signal
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -457,3 +458,41 @@ def test_reading_ahead_changes_no_result_and_adds_no_call(options, tmp_path: Pat
     billed = jr.from_items(list("123456789")).flat_map(Billed, timeout=60)
     billed.take(4, params={"log": tmp_path / "log"}, **options)
     assert (tmp_path / "log").read_text() == "1 2 3 4 "
+
+
+BUFFERING_SCRIPT = """
+import csv, logging.handlers, os
+import jobrunner as jr
+
+rows = csv.writer(open("FOLDER/rows", "a"))
+opened_later = {}
+logger = logging.getLogger("notes")
+logger.addHandler(logging.handlers.MemoryHandler(100, target=logging.FileHandler("FOLDER/log")))
+
+def note(number):
+    if number < 0:
+        os._exit(1)
+    rows.writerow([number])
+    print(number, file=opened_later.setdefault("file", open("FOLDER/later", "a")))
+    logger.warning(number)
+
+if __name__ == "__main__":
+    options = {"cluster": jr.Client.from_dir("CLUSTER"), "mappers": 1}
+    jr.from_items([1, 2]).filter(note).count(**options)
+    jr.from_items([3, 4, -1, 5]).filter(note, timeout=100, on_error="skip").count(**options)
+"""
+
+
+def test_files_and_logs_of_functions_are_flushed(cluster: LocalCluster, tmp_path: Path) -> None:
+    source = BUFFERING_SCRIPT.replace("FOLDER", str(tmp_path)).replace("CLUSTER", str(cluster.directory))
+    script = tmp_path / "script.py"
+    script.write_text(source)
+    subprocess.run([sys.executable, script], check=True)
+
+    assert (tmp_path / "rows").read_text().split() == list("12345")
+    for name in ("later", "log"):
+        assert set((tmp_path / name).read_text().split()) >= set("125")
+
+    script.write_text("import gzip" + source.replace("writer(open", "writer(gzip.open").replace('"a"', '"at"'))
+    refused = subprocess.run([sys.executable, script], capture_output=True, text=True, check=False)
+    assert "holds a GzipFile" in refused.stderr

@@ -6,5 +6,6 @@ environment     installs required packages
 side_files      extracts the files shipped with the job
 input_paths     refuses input that contains paths into a package that was copied to the worker
 audit           passes Python's audit events to the modules that restrict or record file access
+open_files      flushes the files and logs that the job's functions write
 process_reuse   decides whether a process can run more than one task
 """

@@ -14,7 +14,7 @@ import os
 import pickle
 import sys
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
@@ -26,6 +26,7 @@ from jobrunner.engine.functions.random_numbers import adopt_generators
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter, look_up
 from jobrunner.engine.shipping.loading.importing import package_copy, warn
+from jobrunner.engine.shipping.loading.open_files import watch_globals
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, apply_variables
 from jobrunner.support.errors import Fatal
 
@@ -75,6 +76,7 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     has_generators: bool  # The functions can reach random number generators, which each task must reseed.
     settings: dict[str, Any] = {}  # Process-wide settings of Python and libraries. See process_settings.py.
     variables: dict[bytes, bytes] = {}  # Environment variables.
+    task_modules: list[str] = []  # The modules of the job that only its functions import.
 
 
 def restore(encoded: bytes) -> Any:
@@ -171,6 +173,9 @@ class _Restorer(Fingerprinter):
             self.generators.clear()
             self.fingerprint([self._values, functions])  # As a side effect, this fills `self.generators`.
             adopt_generators(self.generators.values())
+
+        variables = [(self._owner(place), place[1]) for value in snapshot.values for place in value.places]
+        watch_globals(partial(_current_globals, variables, snapshot.task_modules))
         return functions
 
     def _restore_values(self, pickles: _SnapshotUnpickler) -> None:
@@ -306,6 +311,13 @@ class _Restorer(Fingerprinter):
         except Exception:
             return False
         return self.fingerprint(copy, is_ordered=False) != fingerprint
+
+
+def _current_globals(variables: list[tuple[ModuleType | type, str]], task_modules: list[str]) -> list[object]:
+    values = [look_up(owner, path) for owner, path in variables]
+    for module in filter(None, map(sys.modules.get, task_modules)):
+        values += [value for name, value in vars(module).items() if not name.startswith("__")]
+    return values
 
 
 def _import(name: str) -> ModuleType:

@@ -135,6 +135,7 @@ class JobSnapshot(Fingerprinter):
         self._current_value: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()  # The unimported modules whose code has been searched.
+        self._task_modules: list[str] = []  # Those of them that belong to the job.
         self._annotations: list[object] = []  # Pickled with their functions, but not compared.
         self._is_job_module_by_name: dict[str | None, bool] = {}
 
@@ -316,6 +317,8 @@ class JobSnapshot(Fingerprinter):
             elif name not in sys.modules and name not in self._scanned:
                 self._scanned.add(name)
                 inner, inner_package = code_of_unimported(name)
+                if inner:
+                    self._task_modules.append(name)
                 self.names |= {name: None for code in inner for name in code.co_names}
                 self._add_imports(inner, inner_package)
 
@@ -399,6 +402,7 @@ class JobSnapshot(Fingerprinter):
             has_generators=bool(self.generators),
             settings=read_settings(),
             variables=read_variables(self.functions()),
+            task_modules=sorted(self._task_modules),
         )
         return pickle_code(_PickledCall(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
