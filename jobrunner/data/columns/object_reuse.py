@@ -10,10 +10,11 @@ advances the iterator.
 
 import copy
 import copyreg
+import gc
 import io
 import pickle
 import sys
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -22,6 +23,7 @@ from functools import lru_cache
 from itertools import repeat
 from numbers import Number
 from sys import getsizeof
+from types import FunctionType, ModuleType
 from typing import Any
 from uuid import UUID
 
@@ -39,8 +41,15 @@ MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not bo
 
 _CONTAINERS = frozenset({list, dict, np.ndarray})
 _LARGE_BYTES = 65_536
-_SHORT_CONTAINER_ITEMS_MAX = 64
 _TREE_DEPTH_MAX = 12
+
+# The size of a longer list, or of an object with more fields, is estimated from a sample.
+_SIZED_ITEMS_MAX = 16
+_SIZED_FIELDS_MAX = 256
+_SIZED_CONTAINERS_MAX = 256
+
+# A copy of a record only refers to these.
+_SHARED = (type, ModuleType, FunctionType, Enum)
 
 # Their instances are not copied, which would call a subclass's constructor again.
 _SCALAR_BASES = (str, bytes, Enum, UUID, Number)
@@ -151,7 +160,7 @@ class CopiedRecords:
 
     def last_bytes(self) -> int:
         """Estimate the memory of the last record."""
-        return item_bytes(self._others[-1]) if self._others else sum(map(getsizeof, self._values[-len(self._names) :]))
+        return item_bytes(self._others[-1]) if self._others else _total_size(self._values[-len(self._names) :])
 
     def columns(self) -> dict[str, list[Any]] | None:
         """Return the values of each field, or None unless all records are dicts with the same names."""
@@ -251,16 +260,46 @@ def is_large(item: object) -> bool:
 def item_bytes(item: object) -> int:
     """Estimate the memory of an item, or of the larger part of a pair."""
     if type(item) is tuple and len(item) == 2:
-        return max(map(_size, item))
-    return _size(item)
+        return max(_total_size(item[:1]), _total_size(item[1:]))
+    return _total_size([item])
 
 
-def _size(value: Any) -> int:
-    """Return a value's size in bytes. For a tuple, or a short list or dict, return the total size of its items."""
-    kind = type(value)
-    if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_CONTAINER_ITEMS_MAX):
-        size = sum(map(getsizeof, value))
-        if kind is dict:
-            size += sum(map(getsizeof, value.values()))
-        return size
+def _total_size(values: Sequence[Any]) -> int:
+    """Estimate the bytes of some values and of everything nested in them."""
+    size = 0.0
+    seen: set[int] = set()
+
+    # Each entry has a sample of values, and how many values each of them stands for.
+    samples = [(values, 1.0)]
+    for sample, weight in samples:
+        for value in sample:
+            kind = type(value)
+            if kind in IMMUTABLE:
+                # This is several times faster than `getsizeof`.
+                size += weight * value.__sizeof__()
+            elif id(value) not in seen and (kind in _CONTAINERS or not issubclass(kind, _SHARED)):
+                seen.add(id(value))
+                size += weight * (value.__sizeof__() if kind is list or kind is dict else _own_size(value))
+                parts = value if kind is list else gc.get_referents(value)
+                if parts and len(samples) < _SIZED_CONTAINERS_MAX:
+                    chosen = _sample_of(parts, _SIZED_ITEMS_MAX if kind is list else _SIZED_FIELDS_MAX)
+                    samples.append((chosen, weight * len(parts) / len(chosen)))
+    return int(size)
+
+
+def _own_size(value: Any) -> int:
+    # `getsizeof` omits the data of a view or a tensor.
+    if isinstance(value, np.ndarray) or type(value).__name__ == "Tensor":
+        # A sparse tensor raises RuntimeError.
+        with suppress(AttributeError, RuntimeError):
+            return int(value.nbytes)
     return getsizeof(value)
+
+
+def _sample_of(parts: list[Any], count_max: int) -> list[Any]:
+    if len(parts) <= count_max:
+        return parts
+
+    # The step is odd, in case large and small parts alternate.
+    step = len(parts) // count_max | 1
+    return parts[::step]

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, BinaryIO
 
-import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import struct_of
@@ -56,7 +55,7 @@ class PairWriter(ChunkedWriter):
         keys, values = zip(*pairs, strict=True)
         self._keys += keys
         self._values += values
-        self._pending_bytes += _estimated_bytes(values[-1]) * len(values)
+        self._pending_bytes += item_bytes(values[-1]) * len(values)
         if len(self._keys) >= _BATCH_PAIRS or self._pending_bytes >= _BUFFER_BYTES_MAX:
             self._flush()
 
@@ -81,12 +80,6 @@ class PairWriter(ChunkedWriter):
         self._keys = []
         self._values = []
         self._pending_bytes = 0
-
-
-def _estimated_bytes(value: object) -> int:
-    if isinstance(value, np.ndarray):
-        return value.nbytes
-    return item_bytes(value)
 
 
 class _PairRowBuffer(RowBuffer):
