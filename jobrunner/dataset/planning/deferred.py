@@ -39,9 +39,9 @@ from jobrunner.dataset.planning.loads import (
     new_key,
     refuse_dependence_on_runs,
     refuse_lost_rows,
+    refuse_partial_keys,
     refuse_stored_samples,
     skips_of_output,
-    warn_of_partial_keys,
 )
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
@@ -140,7 +140,7 @@ class DeferredPlan:
         refuse_joins(root)
         for skip in skips:
             refuse_lost_rows(output, skip, graph.output_format, mode)
-            warn_of_partial_keys(output, skip)
+            refuse_partial_keys(output, skip)
         # An overwrite reads all files.
         if not per_run and mode != "overwrite":
             refuse_dependence_on_runs(output, merge_rule_of(graph.output_format), skips)

@@ -5,7 +5,6 @@ Each node that new rows reach gets a `_NewRows`, which says what its results ove
 a single run. A step is accepted only if `_after` has a rule for the role that new rows play in it.
 """
 
-import logging
 from collections.abc import Callable, Iterable, Sequence, Set
 from itertools import zip_longest
 
@@ -41,8 +40,6 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.engine.graph.stages import per_run_error
 from jobrunner.support.errors import SpecError
-
-logger = logging.getLogger(__name__)
 
 _Copies = frozenset[str]  # The columns that hold one value unchanged.
 
@@ -226,17 +223,15 @@ def refuse_lost_rows(output: Node, skip: Node, format: OutputFormat, mode: str) 
         )
 
 
-def warn_of_partial_keys(output: Node, skip: Node) -> None:
-    """Warn if a limit or a sample may keep only some of the rows that share a key."""
+def refuse_partial_keys(output: Node, skip: Node) -> None:
+    """Raise SpecError if a limit or a sample may keep only some of the rows that share a key."""
     after_split = _after_split(output, skip)
     for node in topological(output):
         uses_positions = any(use.role in (InputRole.LIMITED, InputRole.RANDOMIZED) for use in node.uses)
         if node in after_split and uses_positions and node.row_count.may_drop:
-            logger.warning(
-                "%s may keep only some rows of a key, and %s would skip the others in all later runs; "
-                "move that step before flat_map() or explode()",
-                node.call,
-                skip.call,
+            raise SpecError(
+                f"{node.call} may keep only some rows of a key, and {skip.call} would skip the others in all later "
+                "runs; move that step before flat_map() or explode()"
             )
 
 

@@ -160,15 +160,15 @@ def test_part_of_a_row_must_not_be_set_aside(materializes: bool, tmp_path: Path)
     assert write(parts).report.rows_inserted == 2
 
 
-def test_step_that_may_divide_a_key_warns(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_step_that_may_divide_a_key_is_refused(tmp_path: Path) -> None:
     todo = jr.from_items([{"id": id, "part": [1, 2]} for id in range(2)]).skip_existing(tmp_path / "done", on="id")
     write = partial(jr.Dataset.write_delta, url=tmp_path / "done", mode="append", inline=True)
 
     write(todo.limit(1).explode("part").shuffle(seed=1))
-    assert "only some rows of a key" not in caplog.text
-
-    write(todo.explode("part").sample(0.5).limit(1))
-    assert caplog.text.count("only some rows of a key") == 2
+    for divided in (todo.explode("part").sample(0.5), todo.flat_map(lambda row: [row, row]).limit(1)):
+        for per_run in (False, True):
+            with pytest.raises(jr.SpecError, match="only some rows of a key"):
+                write(divided, per_run=per_run)
 
 
 @pytest.mark.parametrize("materializes", [False, True])
