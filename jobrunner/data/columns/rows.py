@@ -162,12 +162,14 @@ def plain_copy(value: Any) -> Any:
         if value.ndim:
             return np.array(value, value.dtype.type)
         return value[()]
-    if kind is Float32List and {float}.issuperset(map(type, value)):
+    if kind is Float32List and {float, _NONE}.issuperset(map(type, value)):
         # A list that was read from a float32 vector.
         vector = np.array(value, np.float32)
         # A function may have changed the items.
-        if np.array_equal(vector, value, equal_nan=True):
-            return vector
+        if np.array_equal(vector, np.array(value, np.float64), equal_nan=True):
+            # NumPy has turned each None into NaN.
+            has_nulls = np.isnan(vector).any() and None in value
+            return [item if item is None else np.float32(item) for item in value] if has_nulls else vector
 
     if kind.__name__ in ("NaTType", "NAType"):  # pandas.NaT and pandas.NA.
         return None

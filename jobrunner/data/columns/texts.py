@@ -1,5 +1,7 @@
 """Formatting whole columns as text and as JSON, with exactly the characters that Python gives for each value.
 
+A float32, which Python lacks, gets the fewest digits that identify it.
+
 The functions raise NeedsPython for a type or a value that they do not know to be right. The caller then formats those
 rows in Python, which also reports any value that cannot be written.
 """
@@ -31,8 +33,17 @@ from jobrunner.data.columns.arrow import (
     text_scalar,
     validity,
 )
-from jobrunner.data.columns.conversion import as_list
-from jobrunner.data.columns.types import Family, contains_type, family, is_list
+from jobrunner.data.columns.conversion import as_list, child_arrays, with_child_arrays
+from jobrunner.data.columns.types import (
+    Family,
+    children,
+    contains_type,
+    family,
+    is_list,
+    is_nested,
+    value_type,
+    with_fields,
+)
 from jobrunner.data.columns.utc_offsets import DAY_S, utc_offsets
 from jobrunner.support.system.imports import pc
 
@@ -82,7 +93,7 @@ def _non_null_texts(column: pa.Array, separator: str, format_decimal: Callable[[
 
     match family(column.type):
         case Family.FLOAT:
-            return _float_texts(column)
+            return _float_texts(with_short_floats(column))
         case Family.DECIMAL if 0 <= column.type.scale <= _PLAIN_SCALE_MAX:
             return column.cast(pa.string())
         case Family.DECIMAL if 0 < column.type.scale <= column.type.precision:
@@ -107,6 +118,37 @@ def _corrected(texts: pa.Array, is_wrong: Mask, column: pa.Array, format: Callab
     mask = array_of(is_wrong, pa.bool_())
     corrections = text_column(list(map(format, python_values(column.filter(mask)))))
     return pc.replace_with_mask(texts, mask, corrections)
+
+
+def with_short_floats(column: pa.Array) -> pa.Array:
+    """Replace each float32, at any depth, by the float64 that prints with the fewest digits that identify it."""
+    if not contains_type(column.type, lambda inner: value_type(inner) == pa.float32()):
+        return column
+
+    column = decoded(column)
+    if column.type == pa.float32():
+        # Arrow finds the digits, but does not lay them out as `repr` does.
+        return column.cast(pa.string()).cast(pa.float64())
+    if not is_nested(column.type):
+        return column
+
+    arrays = list(map(with_short_floats, child_arrays(column)))
+    fields = [field.with_type(array.type) for field, array in zip(children(column.type), arrays, strict=True)]
+    return with_child_arrays(column, with_fields(column.type, fields), arrays)
+
+
+def numpy_with_short_floats(value: object) -> object:
+    """Like `with_short_floats`, for a NumPy scalar or array. Other values are returned unchanged."""
+    if isinstance(value, np.float32):
+        return np.float64(np.format_float_scientific(value))
+    if not isinstance(value, np.ndarray) or value.dtype != np.float32:
+        return value
+
+    # The copy keeps the shape and any mask.
+    widened = value.astype(np.float64)
+    items = array_of(np.asarray(value).ravel(), pa.float32())
+    np.asarray(widened)[...] = numbers_of(with_short_floats(items)).reshape(value.shape)
+    return widened
 
 
 def _float_texts(column: pa.Array) -> pa.Array:

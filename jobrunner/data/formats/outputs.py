@@ -25,6 +25,7 @@ from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
 from jobrunner.data.formats.lazy_imports import (
     arrow_types,
+    column_texts,
     compression,
     conversion,
     object_reuse,
@@ -147,7 +148,8 @@ class RowTextEncoder:
         row_values.check_widths(self._types)
 
     def _captured_rows(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
-        rows = rows_of(batch)
+        columns = list(map(column_texts.with_short_floats, batch.columns))
+        rows = rows_of(batch.from_arrays(columns, names=batch.schema.names) if columns else batch)
         if "map<" in str(batch.schema.types):
             rows = list(map(_with_json_maps, rows))
 

@@ -19,7 +19,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, cast_bytes, python_values, text_column, validity
 from jobrunner.data.columns.conversion import conform, with_child_arrays
-from jobrunner.data.columns.texts import NeedsPython, concatenated_texts, scalar_texts
+from jobrunner.data.columns.texts import NeedsPython, concatenated_texts, scalar_texts, with_short_floats
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     EXACT,
@@ -77,8 +77,7 @@ def cast_stored(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> p
     """Like `cast`, for an array in any encoding. As text, a float32 has the fewest digits that identify it."""
     plain = to_plain(array)
     if pa.types.is_float32(value_type(array.type)) and family(value_type(type)) is Family.TEXT:
-        # Arrow finds the digits, but does not lay them out as `repr` does.
-        plain = plain.cast(pa.float32()).cast(pa.string()).cast(pa.float64())
+        plain = with_short_floats(plain.cast(pa.float32()))
     return cast(plain, type=type, strict=strict)
 
 

@@ -128,7 +128,7 @@ def compile_plan(
     if sink == "encoded":
         branches = list(map(compiler.fields.at_root, compiler.types.in_one_form(output, branches)))
     elif sink != "rows" or format.is_text:
-        branches = [compiler.types.unmarked(output, branch) for branch in branches]
+        branches = [compiler.types.at_untyped_sink(output, branch, is_text=sink == "rows") for branch in branches]
     elif infers_types:
         branches = with_known_types(branches, plan, existing={})
 

@@ -73,6 +73,15 @@ class TypeKeeper:
         depth = self.mark_depth(node)
         return branch.then(UnmarkFloats(depth)) if depth and not branch.gives_batches else branch
 
+    def at_untyped_sink(self, node: Node, branch: Branch, *, is_text: bool) -> Branch:
+        """Mark every float32 for a text format, which writes it with fewer digits. Any other sink gets no marks."""
+        if not is_text:
+            return self.unmarked(node, branch)
+
+        types = self._plan.row_schemas[node].types
+        floats = tuple(path for name in types for path in float32_paths(types[name], (name,)))
+        return branch.then(MarkFloats(floats)) if floats and not branch.gives_batches else branch
+
     def in_one_form(self, node: Node, branches: Sequence[Branch]) -> Sequence[Branch]:
         """Convert the batches of a node to marked rows if any of its other branches gives records."""
         if len({branch.gives_batches for branch in branches}) == 1:

@@ -104,3 +104,22 @@ def test_schema_may_be_a_dict_a_dataclass_or_a_model():
 def test_field_without_one_type_is_refused_by_name(kind):
     with pytest.raises(jr.SpecError, match="field 'a'"):
         jr.Parquet(schema={"a": kind})
+
+
+@pytest.mark.parametrize("write", [jr.Dataset.write_json, jr.Dataset.write_csv])
+def test_float32_is_written_with_the_fewest_digits(write, tmp_path):
+    single = pa.float32()
+    schema = pa.schema({"id": pa.int64(), "a": single, "b": pa.list_(single), "c": pa.struct({"d": single})})
+    rows = jr.from_arrow(pa.table([[1], [4.7], [[4.7, None]], [{"d": 4.7}]], schema=schema))
+    untyped = jr.from_items([1]).map(lambda number: {"id": number})
+    datasets = [
+        rows,
+        rows.join(untyped, on="id"),
+        rows.union(untyped),
+        jr.from_arrow(pa.table({"a": pa.array([{1: 4.7}] * 3, pa.map_(pa.int8(), single))})),
+        untyped.map(lambda row: {"a": np.float32(4.7), "b": np.full((2, 1), 4.7, np.float32)}),
+    ]
+    for number, dataset in enumerate(datasets):
+        write(dataset, tmp_path / str(number), inline=True)
+        text = "".join(part.read_text() for part in tmp_path.glob(f"{number}/part-*"))
+        assert text.count("4.7") == 3, text

@@ -27,7 +27,17 @@ from typing import Any, BinaryIO, cast
 import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, RecordReader
-from jobrunner.data.formats.lazy_imports import arrow, inference, np, object_reuse, pa, pa_csv, pc, value_types
+from jobrunner.data.formats.lazy_imports import (
+    arrow,
+    column_texts,
+    inference,
+    np,
+    object_reuse,
+    pa,
+    pa_csv,
+    pc,
+    value_types,
+)
 from jobrunner.data.formats.outputs import (
     CHUNK_PAIRS,
     BadOutput,
@@ -406,7 +416,7 @@ def without_numpy(value: Any) -> Any:
     """Convert a numpy scalar or array to a Python value; return other values unchanged. Raises BadOutput."""
     try:
         if isinstance(value, arrow.NUMPY):
-            return arrow.from_numpy(value)
+            return arrow.from_numpy(column_texts.numpy_with_short_floats(value))
         return value
     except arrow.NoPythonValue as error:
         shown = f"{value!r:.200}"
@@ -439,7 +449,7 @@ def json_default(value: Any) -> Any:
         return "".join([_BYTE_TEXTS[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):
         # An array or scalar from numpy or a similar library.
-        return inference.plain_value(value)
+        return inference.plain_value(column_texts.numpy_with_short_floats(value))
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 

@@ -140,7 +140,7 @@ def test_what_cannot_be_written_is_refused_at_once(tmp_path: Path, format: Any, 
 def test_a_batch_has_the_same_text_as_its_rows(tmp_path: Path, format: Any) -> None:
     batch = batch_of(*(name for name in COLUMNS if name not in ("duration", "repeated_keys")))
     direct = write_batches(tmp_path, [[batch]], batch.schema, format)
-    rows = rows_of(batch)
+    rows = [row | {"float32": row["float32"] and np.float32(row["float32"])} for row in rows_of(batch)]
     converted = run_locally(jr.Job(map=lambda _: rows, output_format=format), tmp_path, ["line"], "rows")
     assert list(direct.lines()) == list(converted.lines())
     assert list(direct) == list(converted)
