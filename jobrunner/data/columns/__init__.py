@@ -13,7 +13,7 @@ metadata        the metadata of columns: extension types, Hugging Face's feature
 arrow           arrays from buffers and back, without pyarrow's slow imports
 fields          the fields of a dict, a dataclass or a model
 object_reuse    copies of the objects that user code may modify after yielding them
-torch_tensors   PyTorch's tensors as arrays and in pickles
+torch_tensors   PyTorch's tensors as arrays and in pickles; `polars_constants` serializes Polars' expressions
 
 This package knows nothing of files. Masters cannot import pyarrow, so they merge types in `support.spec.column_types`.
 """

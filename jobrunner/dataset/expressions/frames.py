@@ -21,7 +21,14 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import conform, conform_batch, in_plain_layout
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.torch_tensors import as_array_if_tensor
-from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_tensor, plain_schema, value_type
+from jobrunner.data.columns.types import (
+    ColumnTypeError,
+    contains_type,
+    is_ordered_categorical,
+    is_tensor,
+    plain_schema,
+    value_type,
+)
 from jobrunner.data.formats.values.data_frames import table_of_frame
 from jobrunner.support.errors import Fatal
 
@@ -40,6 +47,13 @@ def to_batch_format(batch: pa.RecordBatch | pa.Table, batch_format: str, *, meth
     if batch_format == "polars":
         import polars as pl
 
+        # An Enum would need the same categories in every batch, which separate files do not promise.
+        for field in table.schema:
+            if contains_type(field.type, is_ordered_categorical):
+                raise Fatal(
+                    f"{method}: Polars would ignore the order of the categories of {field.name!r}; cast() that column "
+                    "to text first, and to a pl.Enum in the function"
+                )
         return pl.DataFrame(table)
 
     try:

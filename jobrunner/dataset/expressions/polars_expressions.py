@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.columns.polars_constants import serialize_sorted
 from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_ordered_categorical, plain_type
 from jobrunner.dataset.expressions.arrays import convert_rows, to_plain
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch
@@ -139,13 +140,13 @@ def from_polars(expression: pl.Expr, input_schema: Callable[[], pa.Schema | None
 
         names = _columns_read(expression, input_schema)
         output_name = _output_name(expression, names, input_schema)
-        function = PolarsFunction(
-            expression.meta.serialize(), _version(), names, divides=bool(_DIVISION.search(structure))
-        )
+        serialized = serialize_sorted(expression)
+        function = PolarsFunction(serialized, _version(), names, divides=bool(_DIVISION.search(structure)))
 
     # A constant needs an operand too, which tells it the number of rows.
     operands = tuple(map(Column, names)) or (Literal(None),)
-    return output_name, FunctionCall(POLARS, operands, {}, function, _shown(expression))
+    shown = _shown(pl.Expr.deserialize(BytesIO(serialized)))
+    return output_name, FunctionCall(POLARS, operands, {}, function, shown)
 
 
 def _columns_read(expression: pl.Expr, input_schema: Callable[[], pa.Schema | None]) -> tuple[str, ...]:
@@ -211,6 +212,10 @@ def _check_row_wise(expression: pl.Expr, schema: pl.Schema) -> None:
     if has_categorical and _CATEGORY_CODES.search(structure):
         raise Mismatch(
             "the codes of a Categorical depend on the rows that Polars has seen before; cast text to an Enum"
+        )
+    if has_categorical and '"function":{"Hash"' in structure:
+        raise Mismatch(
+            "hash() may use the codes of a Categorical, which vary by batch; cast it to text in an earlier step"
         )
 
 

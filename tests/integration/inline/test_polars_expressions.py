@@ -1,7 +1,7 @@
 """Polars expressions in `select`, `with_columns` and `filter`. tests/faults/crash/test_datasets.py resumes them."""
 
 from collections.abc import Callable
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.dataset.expressions.polars_expressions import from_polars
 
 pl = pytest.importorskip("polars")
 c = pl.col
@@ -192,3 +193,36 @@ def test_full_names_may_be_abbreviated_as_in_polars() -> None:
     for col in (jr.col, pl.col):
         days = texts.select(day=col("text").str.to_date("%A %d %B %Y", strict=False))
         assert days.collect(inline=True) == [{"day": date(2020, 6, 5)}] * 3
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        ["b" * 20, None, "a" * 20],
+        [2.5, float("nan"), None, 1.0],
+        [Decimal("2.50"), Decimal("1.25")],
+        [datetime(2026, 1, day, tzinfo=UTC) for day in (2, 1)],
+        [{"a": "y"}, {"a": "x"}],
+    ],
+)
+def test_values_of_is_in_are_sorted_without_changing_the_result(values: list[object]) -> None:
+    _, forward = from_polars(c("x").is_in(values), lambda: None)
+    _, backward = from_polars(c("x").is_in(values[::-1]), lambda: None)
+    assert (forward.function, str(forward)) == (backward.function, str(backward))
+
+    frame = pl.DataFrame({"x": values})
+    for wanted in (values, values[1:], []):
+        expression = c("x").is_in(wanted)
+        assert jr.from_arrow(frame).select(expression).collect(inline=True) == frame.select(expression).to_dicts()
+
+
+def test_categoricals_that_polars_would_misread_are_refused() -> None:
+    levels = jr.from_arrow(pa.table({"level": pa.DictionaryArray.from_arrays([1, 0], ["low", "high"], ordered=True)}))
+    with pytest.raises(jr.TaskError, match="order of the categories of 'level'"):
+        levels.map_batches(lambda frame: frame, batch_format="polars").collect(inline=True)
+
+    names = jr.from_arrow(pa.table({"name": pa.array(["a", "b"]).dictionary_encode()}))
+    key = pl.concat_list("name").hash()
+    with pytest.raises(jr.SpecError, match="codes of a Categorical"):
+        names.select(key).collect(inline=True)
+    assert names.select(name=jr.col("name").cast("string")).select(key).distinct().count(inline=True) == 2
