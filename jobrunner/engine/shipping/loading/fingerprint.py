@@ -19,6 +19,7 @@ from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
+from jobrunner.data.columns.polars_constants import serialize_sorted
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name, is_random_generator
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
@@ -56,6 +57,7 @@ class Fingerprinter:
         self._is_ordered = True
         self._classes_by_name = False
         self._unpicklable_count = 0
+        self._strings: list[str] | None = None  # If a subclass sets a list, it receives the strings that are hashed.
         self._memo: dict[int, tuple[object, object]] = {}  # Keeps the objects alive, so that their ids stay unique.
 
     def is_job_module(self, module: str | None) -> bool:
@@ -148,6 +150,9 @@ class Fingerprinter:
         return result
 
     def _hash(self, name: str, parts: Any) -> tuple[bytes]:
+        if self._strings is not None:
+            self._strings += [part for part in parts if type(part) is str]
+
         # The fast path for large tables of plain values.
         if ATOMS.issuperset(map(type, parts)):
             represented = parts
@@ -237,6 +242,10 @@ class Fingerprinter:
         """Return the components that pickle would save."""
         if type(value) is CachedFunction and not self.is_library_object(value):  # A functools.cache wrapper.
             return [value.__wrapped__, value.cache_parameters()]
+        package = str(type(value).__module__).partition(".")[0]
+        if package == "polars" and isinstance(value, sys.modules[package].Expr):
+            return [type(value), serialize_sorted(value)]
+
         reduce_tensor = tensor_reducers().get(type(value))
         reduced = reduce_tensor(value) if reduce_tensor else _reduce_like_pickler(value)
         if isinstance(reduced, str):  # The name of a global.

@@ -82,9 +82,12 @@ READS_ANY_ATTRIBUTE = frozenset(
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
 
 # pandas and DuckDB resolve globals in query strings.
-_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})
+_READS_GLOBALS_IN_TEXT = frozenset({"query", "eval", "sql", "execute"})
 
-_NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
+_VARIABLE_IN_TEXT = re.compile(r"@(?<!\w@)(\w+)")
+_TABLE_IN_TEXT = re.compile(r'\b(?:from|join)\s+"?(\w+)', re.IGNORECASE)
+_TABLE_PACKAGES = frozenset({"pandas", "polars", "pyarrow", "numpy", "duckdb", "_duckdb"})
+
 _METHODS = (FunctionType, staticmethod, classmethod, property)
 _CHUNK_BYTES = 1 << 20
 
@@ -151,6 +154,7 @@ class JobSnapshot(Fingerprinter):
         self._assigned: set[str] = set()  # The names of the globals that the functions assign.
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
         self._libraries: dict[str, None] = {}  # The installed modules that the functions can reach.
+        self._query_modules: dict[str, None] = {}  # The modules whose functions may run queries.
 
         if self.is_job_module(defining_module):
             self._add_module(defining_module)
@@ -229,7 +233,9 @@ class JobSnapshot(Fingerprinter):
             self._add_module_attributes()
             self._add_subclasses()
             if not self._unread and not self._annotations and len(self._shapes) == len(self.classes):
-                return
+                self._add_globals_in_queries()
+                if not self._unread:
+                    return
             while len(self._shapes) < len(self.classes):
                 cls = self.classes[len(self._shapes)]
                 self._shapes.append(self.shape(cls))
@@ -240,6 +246,36 @@ class JobSnapshot(Fingerprinter):
                 self._current_value = self._unread.pop()
                 self._read_value(self._current_value)
             self._current_value = None
+
+    def _add_globals_in_queries(self) -> None:
+        """Add the globals that a query may name. Its text can be anywhere, such as in a constant or a closure."""
+        if not self._query_modules:
+            return
+
+        text = self._reachable_text()
+        variables = set(_VARIABLE_IN_TEXT.findall(text))
+        for module in self._query_modules:
+            namespace = vars(sys.modules[module])
+            names = variables & namespace.keys()
+
+            # Ordinary prose has the word "from" too, so only tables count there.
+            if tables := {name for name, value in namespace.items() if _is_table(value)}:
+                names |= tables.intersection(_TABLE_IN_TEXT.findall(text))
+            self._add_globals(module, sorted(names))
+
+    def _reachable_text(self) -> str:
+        strings = self._strings = []
+        for value in [self.roots, *self.values()]:
+            self.fingerprint(value)
+        for cls in list(self.classes):
+            self.shape(cls)
+        self._strings = None
+
+        # The items of sets are hashed as bytes.
+        for items in self.lookups:
+            if isinstance(items, set | frozenset):
+                strings += [item for item in items if type(item) is str]
+        return " ".join(strings)
 
     def _add_module_attributes(self) -> None:
         for name, module in list(self._module_values.items()):
@@ -306,8 +342,7 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._add_globals(module.__name__, global_names(code))
             if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
-                strings = " ".join(const for nested in codes for const in nested.co_consts if isinstance(const, str))
-                self._add_globals(module.__name__, _NAME_IN_TEXT.findall(strings))
+                self._query_modules[module.__name__] = None
 
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
         """Add the job's modules that this code imports, including through modules that only tasks will import."""
@@ -690,6 +725,13 @@ def struct_options(cls: type[msgspec.Struct]) -> dict[str, object]:
 
 def _is_dunder(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
+
+
+def _is_table(value: object) -> bool:
+    """Return whether an SQL engine could read a global as a table. DuckDB also takes a dict of arrays."""
+    if type(value) is dict:
+        value = next(iter(value.values()), None)
+    return any(str(base.__module__).partition(".")[0] in _TABLE_PACKAGES for base in type(value).__mro__)
 
 
 def _global_names_in(module: ModuleType) -> list[str]:
