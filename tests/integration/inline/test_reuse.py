@@ -326,6 +326,13 @@ def test_task_with_reads_that_raise_no_event_is_not_reused(
     assert f"must run because {reason}" in caplog.text
 
 
+def test_cache_of_a_compiled_function_is_no_dependency(project: Project) -> None:
+    pytest.importorskip("numba")
+    compiled = "import numba\n@numba.njit(cache=True)\ndef same(x): return x"
+    fail_in_reduce(project, "int(number)", "same(int(number))", "import random", compiled)
+    assert project.resume().reused == ALL_MAPS
+
+
 def test_input_that_a_task_opens_counts_for_the_later_tasks_of_its_process(tmp_path: Path) -> None:
     header = tmp_path / "header"
     header.write_text("a")

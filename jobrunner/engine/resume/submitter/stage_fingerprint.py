@@ -56,6 +56,9 @@ _TEXT_CHARS_MAX = 20_000
 # Calls to these never affect output.
 _HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})
 
+# A logger's state differs between processes, and affects no output.
+_LOGGING_PACKAGES = frozenset({"loguru", "structlog"})
+
 _HOOKS = frozenset({"setup", "setup_slot", "close", "close_slot"})
 _SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Matches setter names.
 _WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
@@ -245,6 +248,24 @@ def _type_hints(function: Any) -> dict[str, Any]:
     return typing.get_type_hints(getattr(function, "func", function), include_extras=True)
 
 
+def _numba_definition(compiled: Any) -> dict[str, object]:
+    """Return the Python function and the options of a compiled function."""
+    # This is what Numba pickles, including a random id.
+    state: dict[str, object] = compiled._reduce_states()
+    state.pop("uuid", None)
+    for name in state.keys() & {"sigs", "siglist", "typesigs"}:
+        # Unless the signatures are declared, each call with new types adds one.
+        state[name] = repr(state[name]) if state.get("frozen", True) else None
+
+    # The pickles of Numba's types contain serial numbers.
+    state["locals"] = repr(state.get("locals"))
+    return state
+
+
+def _is_logger_class(value: object) -> bool:
+    return isinstance(value, type) and "Logger" in value.__name__ and _package_of(value) in _LOGGING_PACKAGES
+
+
 def _package_of(value: object) -> str:
     """Return the top-level module that defines a module, function, class or instance."""
     if isinstance(value, ModuleType):
@@ -432,9 +453,13 @@ class _StageSnapshot(JobSnapshot):
         """Fingerprint a value. For a large one, reuse the fingerprint from the whole job's snapshot if possible."""
         job_value = self._job.snapshot._values.get(id(reached.value))
 
-        # Class numbers depend on other stages, so must not be hashed.
+        # Class numbers depend on other stages, and the state of loggers and compiled functions on the process.
         classes = self._job.snapshot.class_numbers
-        if job_value is None or job_value.size < _LARGE_BYTES or any(id(part) in classes for part in job_value.code):
+        parts = job_value.code if job_value else []
+        has_unstable_part = any(
+            id(part) in classes or _is_logger_class(part) or _package_of(part) == "numba" for part in parts
+        )
+        if job_value is None or job_value.size < _LARGE_BYTES or has_unstable_part:
             super()._read_value(reached)
             return
         reached.fingerprint = job_value.fingerprint
@@ -449,9 +474,26 @@ class _StageSnapshot(JobSnapshot):
         # Limits affect only timing, and are often lowered after a failure.
         if type(value) is CallLimits:
             return "limits"
+        if _is_logger_class(type(value)):
+            return "logger"
+        if self._is_job_ufunc(value):
+            # As for any handle, the statement that defines it is compared instead.
+            self.handle = type(value)
+            return "handle", value.__name__
         return super()._represent_object(value)
 
+    def _is_job_ufunc(self, value: Any) -> bool:
+        """Return True for a NumPy ufunc that Numba has compiled from the job's code. It reveals only its name."""
+        if type(value).__name__ != "ufunc":
+            return False
+        nodes = (statement.node for statements in self._job.statements.values() for statement in statements)
+        return any(isinstance(node, ast.FunctionDef) and node.name == value.__name__ for node in nodes)
+
     def _reduce(self, value: Any) -> list[Any]:
+        # Workers must not compare it like this, because their import may have compiled it with other globals.
+        if _package_of(type(value)) == "numba" and hasattr(value, "_reduce_states"):
+            return [type(value), _numba_definition(value)]
+
         match f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}":
             # The other attributes of Decorator and TypeAdapter contain memory addresses.
             case "pydantic.Decorator":

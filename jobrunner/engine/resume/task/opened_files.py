@@ -75,6 +75,9 @@ _STORE_THREAD = "fsspecIO"
 # aiohttp reads these credentials for Azure, in a thread that has no jobrunner frames.
 _NETRC = "/netrc.py"
 
+# With `cache=True`, Numba stores the machine code of functions that the fingerprint compares anyway.
+_COMPILER_CACHE = re.compile(r"/numba/core/caching\.py$")
+
 # These modules search the directories in sys.path, whose entries change whenever an output is written there.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
 
@@ -291,7 +294,7 @@ class ReadObserver:
             return
 
         path = os.fsdecode(file)
-        if is_installed(path) or not _is_caused_by_job():
+        if is_installed(path) or not _is_caused_by_job(unless=_COMPILER_CACHE):
             return
         if mode is None and self._opens_data_directory(path):
             self._add_reuse_blocker(_OPENED_DIRECTORY)

@@ -350,3 +350,56 @@ def test_code_that_cannot_be_followed_matches_no_other_run(project: Project) -> 
         for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
             patch.delitem(sys.modules, name)
         assert changed_by(project, "\nclass", "\n\nclass") == {"the code imports modules by computed names"}
+
+
+def write_job(project: Project, *, top: str, value: str) -> None:  # noqa: F811
+    project.write("flow.py", f"from jobrunner import Job\n{top}\njob = Job(map=lambda rows: [(1, {value})])\n")
+
+
+@pytest.mark.parametrize(
+    ("top", "value"),
+    [
+        ("RULE = 'delay > @LIMIT'", "rows.query(RULE)"),
+        ("RULES = {'late': {'delay > @LIMIT'}}", "rows.eval(*RULES['late'])"),
+        ("def rule(text='delay > @LIMIT'): return text", "rows.query(rule())"),
+        ("import numpy; rates = numpy.array([LIMIT]); SQL = 'select * from rates'", "rows.sql(SQL)"),
+    ],
+)
+def test_global_in_the_text_of_a_query_is_reached(project: Project, top: str, value: str) -> None:  # noqa: F811
+    write_job(project, top=f"LIMIT = 15; other = 70\n{top}", value=f"{value}, 'from other, me@other'")
+    assert changed_by(project, "15", "16")
+    assert not changed_by(project, "70", "71")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "@numba.njit\ndef scale(x): return x * FACTOR",
+        "@numba.vectorize\ndef scale(x): return x * FACTOR",
+        pytest.param(
+            "@numba.vectorize(['i8(i8)'], target='parallel')\ndef scale(x): return x * FACTOR",
+            marks=pytest.mark.extended,
+        ),
+    ],
+)
+def test_compiled_function_is_compared_by_its_code(project: Project, definition: str) -> None:  # noqa: F811
+    pytest.importorskip("numba")
+    write_job(project, top=f"import numba\nFACTOR = 20\n{definition}", value="scale(rows)")
+    assert not changed_by(project, "\n@", "\n\n@")
+    assert changed_by(project, "20", "21")
+    assert changed_by(project, "* FACTOR", "+ FACTOR")
+
+
+def test_state_of_a_logger_does_not_count(project: Project) -> None:  # noqa: F811
+    pytest.importorskip("loguru")
+    write_job(project, top="import loguru\nlog = loguru.logger.bind(run=70)", value="log.info('seen')")
+    assert not changed_by(project, "70", "71")
+    assert changed_by(project, "seen", "read")
+
+
+def test_order_of_the_values_of_a_polars_is_in_does_not_count(project: Project) -> None:  # noqa: F811
+    pytest.importorskip("polars")
+    write_job(project, top="import polars\nRULE = polars.col('x').is_in([None, 'a' * 20, 'b' * 20])", value="RULE")
+    assert not changed_by(project, "None, 'a' * 20, 'b' * 20", "'b' * 20, 'a' * 20, None")
+    assert changed_by(project, "'b'", "'c'")
