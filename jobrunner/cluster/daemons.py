@@ -6,7 +6,7 @@ import itertools
 import logging
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -303,22 +303,22 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     slots: int | None = None
 
 
-def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
+def run_worker(config: Path, number: int | None, options: WorkerOptions, *, preload: Sequence[str]) -> int:
     """Implement `jobrunner worker --config DIR/cluster.toml [--id N] [--host HOST] ...`.
 
-    If `number` is None, pick an unused worker directory.
+    If `number` is None, pick an unused worker directory. `preload` names further modules to import once for all jobs.
     """
     directory = ClusterDir.read(config.parent)
     if number is not None and number < 0:
         raise SpecError(f"--id must be at least 0, not {number}")
     start_logging()
-    from jobrunner.worker.process.forkserver import DATASET_MODULES, JOB_MODULES, start_fork_server
+    from jobrunner.worker.process.forkserver import JOB_MODULES, start_fork_server
 
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
 
     # Fork only if this process has the tasks' hash seed.
-    fork_server = start_fork_server(may_fork=has_hash_seed(), preload=(*JOB_MODULES, *DATASET_MODULES))
+    fork_server = start_fork_server(may_fork=has_hash_seed(), preload=(*JOB_MODULES, *preload))
     # Claim the number after the fork, so that no child inherits the lock.
     number = _claim_number(directory, number)
     import_http()

@@ -23,6 +23,16 @@ cluster = typer.Typer(
     rich_markup_mode=None,
 )
 
+# A worker preloads these, or their import would delay the first tasks of every dataset.
+_DATASET_MODULES = (
+    "jobrunner.data.formats.projection",
+    "jobrunner.data.formats.tabular.parquet",
+    "jobrunner.dataset.records.transport",
+    "jobrunner.dataset.tables.dictionaries",
+    "jobrunner.dataset.tables.joins",
+    "pyarrow.parquet",
+)
+
 
 @cluster.command("up")
 def up(
@@ -295,7 +305,7 @@ def worker(
 
     options = WorkerOptions(host=host, port=port, bind=bind, slots=slots)
     _check_config(config)
-    raise typer.Exit(run_worker(config, number, options))
+    raise typer.Exit(run_worker(config, number, options, preload=_DATASET_MODULES))
 
 
 def _check_config(path: Path) -> None:

@@ -44,16 +44,6 @@ if TYPE_CHECKING:
 # Preloaded for modules that define a `Job`. Datasets do not need them.
 JOB_MODULES = ("jobrunner.client.job",)
 
-# A worker that serves many jobs preloads these too, or their import would delay the first tasks of every dataset.
-DATASET_MODULES = (
-    "jobrunner.data.formats.projection",
-    "jobrunner.data.formats.tabular.parquet",
-    "jobrunner.dataset.records.transport",
-    "jobrunner.dataset.tables.dictionaries",
-    "jobrunner.dataset.tables.joins",
-    "pyarrow.parquet",
-)
-
 _FORK_BACKOFF_S = 0.2
 
 # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
