@@ -29,6 +29,7 @@ MODULES = {
     "ray": "benchmarks.cluster.on_ray",
     "locks": "benchmarks.cluster.locks",
     "many-workers": "benchmarks.cluster.many_workers",
+    "critical-paths": "benchmarks.cluster.critical_paths",
     "planning": "benchmarks.components.planning",
     "blocks": "benchmarks.components.blocks",
 }
