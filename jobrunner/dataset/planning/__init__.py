@@ -13,6 +13,7 @@
     struct_fields  the rule that lets sources skip unused nested fields
     estimates    upper bounds on the size of a node
     arrangements whether a window can use the shuffle and the sort of an earlier one
+    skew         the windows and distinct counts whose hot keys are divided among tasks
     spreading    where rows are spread over many tasks, for an expensive function
     shared_sources  one stage for the many sources of a union
     merging      the stages that follow if the rows are merged into a table

@@ -6,7 +6,7 @@
     joins          merging the records that a join has matched
     key_reader     reading the key of each record; `key_columns` encodes those of whole chunks
     key_families   finding keys that cannot match or be sorted together
-    folds          the reducers of aggregate; `chunk_folding` runs the common ones in Arrow
+    folds          the reducers of aggregate; `chunk_folding` runs some in Arrow, and `distinct_counts` in many tasks
     copies         buffering the results of a function
     chunks         the batches of records on which expressions run
     mixed_columns  the fields of a chunk that expressions read, as Arrow arrays

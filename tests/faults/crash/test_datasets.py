@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ import jobrunner as jr
 from jobrunner.cli.output.formatting import status_text
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
+from tests.support.pipelines.divided import DividedPipeline
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
 
@@ -105,6 +107,30 @@ def test_states_of_a_custom_aggregate_are_built_again_after_a_worker_is_killed(t
             gate.touch()
         cluster.start_missing()
         assert rows.result(120) == [{"key": key, "numbers": [*range(key, 400, 2)], "count": 200} for key in (0, 1)]
+
+
+def test_divided_keys_give_the_same_rows_after_a_kill_and_resume(tmp_path: Path) -> None:
+    pipeline = DividedPipeline(tmp_path)
+    pipeline.broken.touch()
+    with cluster_for(tmp_path, masters=1, workers=2, slots=2) as cluster, ThreadPoolExecutor() as pool:
+        write = partial(pipeline.dataset.write_parquet, pipeline.output, cluster=cluster.directory, mappers=3)
+        pipeline.gate.touch()
+        with pytest.raises(jr.TaskError, match="broken"):
+            write()
+        pipeline.gate.unlink()
+        pipeline.broken.unlink()
+
+        writing = pool.submit(write, resume=True)
+        try:
+            wait_until(lambda: pipeline.waiting.exists() or writing.done(), timeout_s=120, what="the last stage")
+            assert any(stage.reused for job in cluster.client.jobs() for stage in job.stages)
+            cluster.kill_worker(0)
+            (cluster.directory / "worker-0").rename(tmp_path / "lost disk")
+        finally:
+            pipeline.gate.touch()
+        cluster.start_missing()
+        writing.result(180)
+    pipeline.check()
 
 
 def test_key_filter_is_built_again_after_worker_and_leader_are_killed(tmp_path: Path) -> None:

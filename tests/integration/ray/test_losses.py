@@ -8,12 +8,17 @@ import os
 import shutil
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 from jobrunner.cluster.directory import ClusterDir
+from jobrunner.support.errors import TaskError
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import Nodes, RayCluster, ask_ray, gone
+from tests.support.pipelines.divided import DividedPipeline
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -131,6 +136,33 @@ def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes)
     after = cluster.members()
     assert [slot for slot in after if after[slot] != before[slot]] == [leader]
     nodes.add()
+    wait_until(lambda: is_spread(cluster), timeout_s=120, what="a master on the new node")
+
+
+@pytest.mark.extended
+def test_divided_keys_give_the_same_rows_after_resume_and_a_lost_node(
+    cluster: RayCluster, nodes: Nodes, tmp_path: Path
+) -> None:
+    pipeline = DividedPipeline(tmp_path)
+    write = partial(pipeline.dataset.write_parquet, pipeline.output, cluster=cluster.directory, mappers=3, reducers=4)
+    pipeline.broken.touch()
+    pipeline.gate.touch()
+    with pytest.raises(TaskError, match="broken"):
+        write()
+    pipeline.gate.unlink()
+    pipeline.broken.unlink()
+
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit(write, resume=True)
+        try:
+            wait_until(lambda: pipeline.waiting.exists() or writing.done(), timeout_s=120, what="the last stage")
+            workers = [actor for actor in cluster.status()["ray"]["actors"] if "-worker-" in actor["name"]]
+            nodes.remove(workers[0]["node"])
+        finally:
+            pipeline.gate.touch()
+        nodes.add()
+        writing.result(240)
+    pipeline.check()
     wait_until(lambda: is_spread(cluster), timeout_s=120, what="a master on the new node")
 
 
