@@ -16,7 +16,7 @@ from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import HIDDEN_PREFIX, JoinSpec, Key, Node, edges_of, keeps_unmatched
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner, with_read_steps
-from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches
+from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches, divisible_shuffle
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.joins import ProbeChunks, UnpackJoined, packed_join
 from jobrunner.dataset.records.transport import (
@@ -129,14 +129,13 @@ class PackedPlanner:
         window = node.window
         column = f"{PACKED_PREFIX if window.name == 'shift' else HIDDEN_PREFIX}result"
         sort_keys = tuple(SortKey(name) for name, key in ((KEY, window.partition), (ORDER, window.order)) if key)
-        is_divided = node in self._plan.divided_windows
 
         steps: list[Operator] = [AddPositions(_POSITION, branch=0)]
         if node in self._plan.rank_bounds:
             ranking = packed_window_operator(window, column, pa.null())
             steps.append(DropHighRanks(ranking, sort_keys, self._plan.rank_bounds[node]))
         pack = Pack(
-            (*steps, ByHash((KEY,)) if window.partition and not is_divided else StoreBatches()),
+            (*steps, ByHash((KEY,)) if window.partition else StoreBatches()),
             key=Key("window", window.partition, is_tuple=True) if window.partition else None,
             order=Key("window", window.order, is_tuple=True) if window.order else None,
             descending=tuple(window.descending),
@@ -147,7 +146,7 @@ class PackedPlanner:
         parents = self._packed(node, branches, pack)
         summary = self._summary(node, parents, order=pack.order)
 
-        if is_divided:
+        if node in self._plan.divided_windows:
             results = self._divided_window(node, parents, column=column, summary=summary)
         else:
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=0 if pack.key else 1)).then(LoadBatches())
@@ -170,6 +169,10 @@ class PackedPlanner:
             return self._tables.ranked_in_ranges(node, rows, (SortKey(ORDER),) if window.order else (), ranking)
 
         keys = (KEY,) if window.partition else ()
+        if keys:
+            rows = replace(rows, branches=[divisible_shuffle(parents)])
+            stored = [divisible_shuffle(parents).then(LoadBatches())]
+
         folded = [self._with_summary(node, each, summary, partial(FoldPackedWindow, window, column)) for each in stored]
         shuffled = self._tables.shuffled(TypedBranches(folded, {}), keys, node.call)
         totals = self._with_summary(node, shuffled, summary, partial(MergePackedWindow, window, column))

@@ -72,6 +72,7 @@ from jobrunner.dataset.tables.windows import (
     AddTotals,
     ContinueRanks,
     DropHighRanks,
+    FoldPartitions,
     WindowOperator,
     as_aggregate,
     window_operator,
@@ -100,6 +101,11 @@ class TypedBranches(msgspec.Struct, frozen=True, eq=False):
 
     def ordered_by(self, keys: Sequence[SortKey], call: CallSite) -> "TypedBranches":
         return replace(self, order=(*keys, *self.order), order_call=call)
+
+
+def divisible_shuffle(parents: tuple[str, ...]) -> Branch:
+    """Return an empty branch that reads a shuffle. Several of its tasks may share the rows of a hot key."""
+    return Branch(parents=parents, shuffle=ShuffleOptions(sides=(tuple(range(len(parents))),)))
 
 
 def _column_references(names: Sequence[str]) -> dict[str, Expression]:
@@ -560,33 +566,37 @@ class TablePlanner:
         self, table: TypedBranches, merge: MergeGroups, call: CallSite, *, keeps_order: bool
     ) -> TypedBranches:
         """Compute reducers over a window as an aggregate and a join. With `keeps_order`, a sort can undo the join."""
-        grouping = merge.grouping
-        sources = [state.source for state in grouping.states if state.source is not None]
-        whole, narrow = self._read_twice(table.branches, [*grouping.keys, *sources])
-        totals_call = replace(call, step="totals")
-        folded = TypedBranches(narrow, {}).then(FoldRows(grouping), totals_call)
-        totals = self.shuffled(folded, grouping.keys, totals_call).then(merge, totals_call)
+        keys = merge.grouping.keys
+        if keys:
+            table = self._with_positions(table) if keeps_order else table
+            whole = [divisible_shuffle(self._by_hash(table, keys, call))]
+            narrow = [whole[0].then(LoadBatches())]
+        else:
+            whole, narrow = self._read_twice(table.branches, merge.grouping.columns)
 
-        table = replace(table, branches=whole, windows={})
-        if keeps_order and grouping.keys:
-            table = self._with_positions(table)
-        results = TypedBranches([totals], {result.name: result.type for result in merge.results})
-        return replace(table, branches=self.with_totals(table, results, grouping.keys, call))
+        totals_call = replace(call, step="totals")
+        folded = TypedBranches(narrow, {}).then(FoldPartitions(merge.grouping), totals_call)
+        merged = self.shuffled(folded, keys, totals_call).then(merge, totals_call)
+        totals = TypedBranches([merged], {result.name: result.type for result in merge.results})
+        joined = self.with_totals(TypedBranches(whole, table.types), totals, keys, call)
+        return replace(table, branches=joined, windows={})
 
     def with_totals(
         self, table: TypedBranches, totals: TypedBranches, keys: tuple[str, ...], call: CallSite
     ) -> list[Branch]:
-        """Give each row the columns of the one row of `totals` with its key. Without keys, the rows stay in place."""
+        """Give each row the columns of the one row of `totals` with its key.
+
+        With keys, `table` must be a `divisible_shuffle` by them. Without, its rows stay in place.
+        """
         if not keys:
             stored = self._stages.close_all(totals.branches, StoreBatches())
             receivers = [self._stages.with_broadcasts(branch, stored) for branch in table.branches]
             return [receiver.then(AddTotals(edge), call) for receiver, (edge,) in receivers]
 
-        lefts = self._by_hash(table, keys, call)
-        rights = self._stages.close_all(totals.branches, ByHash(keys))
+        (rows,) = table.branches
+        parents = rows.parents + self._stages.close_all(totals.branches, ByHash(keys))
         join = HashJoin("left", keys, keys, pa.schema(table.types), pa.schema(totals.types), nulls_match=True)
-        shuffle = ShuffleOptions(sides=(tuple(range(len(lefts))),))
-        return [Branch(parents=(*lefts, *rights), shuffle=shuffle).then(ShuffleJoin(join, len(lefts)), call)]
+        return [replace(rows, parents=parents).then(ShuffleJoin(join, len(rows.parents)), call)]
 
     def ranked_in_ranges(
         self, node: nodes.WindowNode, table: TypedBranches, keys: tuple[SortKey, ...], ranking: WindowOperator

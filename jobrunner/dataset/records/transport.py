@@ -32,12 +32,11 @@ from jobrunner.dataset.records.field_notes import FIELDS_MAX
 from jobrunner.dataset.records.key_columns import ChunkKeys, canonical_keys, distinct_keys, join_keys, sort_keys
 from jobrunner.dataset.records.key_families import KeyFamily, check_families, families_of
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, PackedColumn
-from jobrunner.dataset.tables.aggregation import FoldRows
 from jobrunner.dataset.tables.batches import chunks, piece_bytes, with_columns
 from jobrunner.dataset.tables.exchange import Part, broadcast
 from jobrunner.dataset.tables.keys import SortKey, sort_order
 from jobrunner.dataset.tables.packing import PACKED_PREFIX, pickled, unpacked
-from jobrunner.dataset.tables.windows import WindowOperator, as_aggregate, window_operator
+from jobrunner.dataset.tables.windows import FoldPartitions, WindowOperator, as_aggregate, window_operator
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.reducers import Count
 from jobrunner.support.errors import Fatal, SpecError
@@ -285,8 +284,7 @@ class FoldPackedWindow(PackedWindow, frozen=True):
     def _apply(
         self, operator: WindowOperator, items: Iterator[pa.RecordBatch], source_type: pa.DataType
     ) -> Iterator[pa.RecordBatch]:
-        without_records = (batch.drop_columns([RECORD]) for batch in items)
-        return FoldRows(as_aggregate([operator]).grouping).run(self._with_typed_argument(without_records, source_type))
+        return FoldPartitions(as_aggregate([operator]).grouping).run(self._with_typed_argument(items, source_type))
 
 
 class MergePackedWindow(PackedWindow, frozen=True):

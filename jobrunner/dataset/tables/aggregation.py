@@ -212,6 +212,11 @@ class GroupingSpec(msgspec.Struct, frozen=True):
     keys: tuple[str, ...]
     states: tuple[StateColumn, ...] = ()
 
+    @property
+    def columns(self) -> list[str]:
+        """The input columns of the keys and the states."""
+        return [*self.keys, *(state.source for state in self.states if state.source is not None)]
+
     def start(self, rows: pa.RecordBatch, *, are_distinct: bool = False) -> pa.RecordBatch:
         """Fold input rows. With `are_distinct`, skip grouping, and turn each row into its own partial result."""
         if not self.states:

@@ -37,6 +37,7 @@ from jobrunner.dataset.tables.exchange import RowNumbers, broadcast
 from jobrunner.dataset.tables.keys import Groups, SortKey, float_values, group_starts, groups_of, sort_order
 from jobrunner.dataset.tables.sorting import with_group_starts
 from jobrunner.dataset.type_rules import reduced_type
+from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.reducers import Sum
 from jobrunner.support.errors import Fatal
 
@@ -45,6 +46,13 @@ _SHORT_RUN_ROWS = 128
 
 # Ranking a group before the shuffle pays only if it has this many rows for each one that is kept.
 _ROWS_PER_KEPT_ROW = 8
+
+# If nearly all keys in a sample of this size differ, no key is hot.
+_SAMPLED_ROWS = 2_048
+_DISTINCT_SHARE_MIN = 0.98
+
+# Grouping narrow rows takes this many times their memory.
+_FOLD_EXPANSION = 8
 
 
 class WindowOperator(OnBatches, frozen=True):
@@ -311,11 +319,20 @@ class DropHighRanks(OnBatches, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for chunk, _ in chunks(items, piece_bytes()):
+            if self._has_only_small_groups(chunk):
+                yield chunk
+                continue
+
             groups = groups_of(chunk, self.ranking.keys)
             is_kept = (groups.sizes <= _ROWS_PER_KEPT_ROW * self.rank_max)[groups.ids]
             if not is_kept.all():
                 is_kept[self._lowest(chunk, np.flatnonzero(~is_kept))] = True
             yield where(chunk, is_kept)
+
+    def _has_only_small_groups(self, chunk: pa.RecordBatch) -> bool:
+        keys = self.ranking.keys
+        sample = take(select_columns(chunk, keys), np.arange(0, len(chunk), 1 + len(chunk) // _SAMPLED_ROWS))
+        return len(groups_of(sample, keys).first_rows) > _DISTINCT_SHARE_MIN * len(sample)
 
     def _lowest(self, chunk: pa.RecordBatch, rows: Integers) -> Integers:
         keys = select_columns(chunk, [key.name for key in self.sort_keys])
@@ -338,6 +355,19 @@ class ContinueRanks(RowNumbers, frozen=True):
         for batch in self.ranking.run(items):
             ranks = earlier_rows + numbers_of(batch.column(self.ranking.name))
             yield with_columns(batch, {self.ranking.name: number_column(ranks)})
+
+
+class FoldPartitions(OnBatches, frozen=True):
+    """Fold rows into partial results. Unlike `FoldRows`, it has a stage to itself, and may use spare memory."""
+
+    grouping: GroupingSpec
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        bytes_max = piece_bytes()
+        if self.grouping.keys:
+            bytes_max = max(bytes_max, task().spare_bytes // _FOLD_EXPANSION)
+        narrow = (select_columns(batch, self.grouping.columns) for batch in items)
+        return (self.grouping.start(chunk) for chunk, _ in chunks(narrow, bytes_max))
 
 
 class AddTotals(OnBatches, frozen=True):
