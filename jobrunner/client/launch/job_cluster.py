@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.launch.progress import OnStatus, Outcome
+from jobrunner.client.launch.task_output import showing_task_output
 from jobrunner.client.remote.client import parse_addresses
 from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_note, wait_for_end, wait_while_cleaning_up
 from jobrunner.client.remote.remote_cluster import RemoteCluster
@@ -113,7 +114,8 @@ def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_statu
     exception's message reports that.
     """
     try:
-        status = _submit_and_wait(cluster, built, on_status)
+        with showing_task_output(cluster, built.plan.job):
+            status = _submit_and_wait(cluster, built, on_status)
         return _outcome(cluster, built, status)
     except KeyboardInterrupt as interrupt:
         if _is_resumable(cluster, built) and not hasattr(interrupt, _IS_COMMITTED):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from jobrunner.protocol.values import LogChunk
-from jobrunner.support.ids import AttemptId
+from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.system.files import clamp_offset, make_directories
 
 STREAMS = ("stdout", "stderr", "traceback")
@@ -92,10 +92,13 @@ def make_subdirectory(cluster_dir: str, directory: str) -> None:
     make_directories(directory, levels=len(Path(directory).relative_to(cluster_dir).parts))
 
 
+def job_log_directory(cluster_dir: str, job: JobId) -> str:
+    return os.path.join(cluster_dir, "jobs", job, "logs")
+
+
 def log_directory(cluster_dir: str, attempt: AttemptId) -> str:
-    return os.path.join(
-        cluster_dir, "jobs", attempt.job, "logs", attempt.stage, str(attempt.partition), str(attempt.attempt)
-    )
+    job_logs = job_log_directory(cluster_dir, attempt.job)
+    return os.path.join(job_logs, attempt.stage, str(attempt.partition), str(attempt.attempt))
 
 
 def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogChunk | None:

@@ -133,3 +133,19 @@ def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
     for reader, key in lookups(function.__code__, _ENVIRONMENT_READERS, function.__globals__):
         # The argument of expandvars is a string with any number of names.
         yield key if isinstance(key, str) and reader != "expandvars" else None
+
+
+def read_log_levels(loggers: Iterable[logging.Logger]) -> dict[str, int]:
+    """Return the levels of the root logger and of these loggers by name, where they admit more than warnings."""
+    verbose = [each for each in (logging.root, *loggers) if each.getEffectiveLevel() < logging.WARNING]
+    return {each.name: each.getEffectiveLevel() for each in verbose}
+
+
+def apply_log_levels(levels: Mapping[str, int]) -> None:
+    """Set the result of `read_log_levels`, so that tasks log what the submitter would."""
+    for name, level in levels.items():
+        logging.getLogger(name).setLevel(level)
+
+    # The submitter's handlers are not sent, and Python's fallback would drop everything below a warning.
+    if levels and logging.lastResort is not None:
+        logging.lastResort.setLevel(logging.NOTSET)

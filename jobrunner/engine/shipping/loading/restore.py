@@ -27,7 +27,7 @@ from jobrunner.engine.shipping.bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter, look_up
 from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.open_files import watch_globals
-from jobrunner.engine.shipping.loading.process_settings import apply_settings, apply_variables
+from jobrunner.engine.shipping.loading.process_settings import apply_log_levels, apply_settings, apply_variables
 from jobrunner.support.errors import Fatal
 
 # A module name or class number, and an attribute path within it.
@@ -77,6 +77,7 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     settings: dict[str, Any] = {}  # Process-wide settings of Python and libraries. See process_settings.py.
     variables: dict[bytes, bytes] = {}  # Environment variables.
     task_modules: list[str] = []  # The modules of the job that only its functions import.
+    log_levels: dict[str, int] = {}  # By the name of the logger.
 
 
 def restore(encoded: bytes) -> Any:
@@ -168,6 +169,7 @@ class _Restorer(Fingerprinter):
 
         apply_settings(snapshot.settings)
         apply_variables(snapshot.variables)
+        apply_log_levels(snapshot.log_levels)
 
         if snapshot.has_generators:
             self.generators.clear()

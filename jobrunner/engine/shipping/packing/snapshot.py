@@ -57,7 +57,7 @@ from jobrunner.engine.shipping.loading.fingerprint import (
     resolve_global,
 )
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
-from jobrunner.engine.shipping.loading.process_settings import read_settings, read_variables
+from jobrunner.engine.shipping.loading.process_settings import read_log_levels, read_settings, read_variables
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import (
     code_of_unimported,
@@ -438,6 +438,7 @@ class JobSnapshot(Fingerprinter):
             settings=read_settings(),
             variables=read_variables(self.functions()),
             task_modules=sorted(self._task_modules),
+            log_levels=read_log_levels(value for value in self.values() if issubclass(type(value), logging.Logger)),
         )
         return pickle_code(_PickledCall(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
