@@ -4,6 +4,7 @@ import functools
 import inspect
 import traceback
 from collections.abc import Callable
+from types import FrameType
 from typing import ClassVar, Concatenate, Never, ParamSpec, TypeVar
 
 from jobrunner.support.error_text import nearest
@@ -102,6 +103,20 @@ def public_methods(cls: Class) -> Class:
     return cls
 
 
+def adopt_user_frames(error: JobrunnerError, cause: BaseException) -> None:
+    """If `cause` has passed through user code, chain it to `error`, and end the traceback of `error` in that code.
+
+    A post-mortem debugger starts in the last frame of a traceback, and before Python 3.13 it cannot follow a chain.
+    """
+    entry = cause.__traceback__
+    while entry is not None and _is_internal_frame(entry.tb_frame):
+        entry = entry.tb_next
+
+    if entry is not None:
+        error.__cause__ = cause.with_traceback(entry)
+        error.__traceback__ = entry
+
+
 def _hide_internals(error: JobrunnerError) -> None:
     """Remove internal traceback frames and redundant causes. A traceback that includes user code is kept whole."""
     if isinstance(error, SpecError) and type(error).__module__.startswith("jobrunner."):
@@ -116,5 +131,9 @@ def _hide_internals(error: JobrunnerError) -> None:
 
 
 def _is_internal(error: BaseException) -> bool:
-    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
-    return all(module.partition(".")[0] in _INTERNAL_PACKAGES for module in modules)
+    return all(_is_internal_frame(frame) for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def _is_internal_frame(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    return module.partition(".")[0] in _INTERNAL_PACKAGES

@@ -24,7 +24,8 @@ from jobrunner.protocol.run_options import (
     resolve_options,
     select_options,
 )
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.public_calls import adopt_user_frames
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.system.imports import fast_imports
 
@@ -128,6 +129,11 @@ def _python_progress(options: RunOptions, started: RunStart) -> AbstractContextM
 def _result(outcome: Outcome) -> "JobResult":
     from jobrunner.client.remote.handle import result_for_python
 
-    return result_for_python(
-        outcome.status, outcome.cluster_options, storage=outcome.storage, is_resumable=outcome.is_resumable
-    )
+    try:
+        return result_for_python(
+            outcome.status, outcome.cluster_options, storage=outcome.storage, is_resumable=outcome.is_resumable
+        )
+    except TaskError as error:
+        if outcome.inline_error is not None:
+            adopt_user_frames(error, outcome.inline_error)
+        raise

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 import msgspec
 
+from jobrunner.client.launch.progress import Outcome
 from jobrunner.client.submission.output_check import sentinel
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.preparation import prepare
@@ -74,6 +75,7 @@ class LocalTasks(ABC):
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
         self.tasks: dict[str, int] = {}  # The number of tasks of each stage that has begun.
         self.attempt: AttemptId | None = None  # The attempt that started last.
+        self.error: BaseException | None = None  # The exception that has failed the job.
 
     @abstractmethod
     def run(self, plan: JobPlan) -> None:
@@ -199,8 +201,8 @@ def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
 
 
 @planning_lock()
-def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
-    """Run a job to completion for the option `inline`, and return its final status.
+def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Outcome:
+    """Run a job to completion for the option `inline`.
 
     `slots` is the slot count to plan for. Raises SpecError, IdleRun (nothing to do), and the errors of a commit.
     """
@@ -214,7 +216,9 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
         )
 
     built = plan_in_process(request, settings, slots=slots)
-    return _run_and_commit(LocalJob(built), built, settings)
+    local = LocalJob(built)
+    status = _run_and_commit(local, built, settings)
+    return Outcome(status, output_format=request.graph.output_format, inline_error=local.error)
 
 
 @planning_lock()
@@ -275,7 +279,8 @@ def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError
     except KeyboardInterrupt:
         raise
     except local.task_errors as error:
-        if isinstance(original_error(error), bdb.BdbQuit):
+        local.error = original_error(error)
+        if isinstance(local.error, bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
 
         failure = describe_failure(error)

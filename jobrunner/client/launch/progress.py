@@ -32,6 +32,7 @@ class Outcome(msgspec.Struct, frozen=True):
     is_resumable: bool = False  # Whether the job's finished work is kept.
     kept_directory: Path | None = None  # The directory of the job's own cluster, if the job did not commit.
     storage: StorageOptions = DEFAULT_STORAGE  # For reading the job's input and output.
+    inline_error: BaseException | None = None  # What a task has raised in this process, with its live frames.
 
 
 OnStatus = Callable[["JobStatus"], None]

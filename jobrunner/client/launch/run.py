@@ -136,8 +136,7 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     request = launch.load_job()
     slots = default_slots(settings, slots=launch.options.get("slots"))
     with _signal_handling(launch), progress(RunStart(request)), StorageOptions(settings.storage).applied():
-        status = run_in_process(request, settings, slots=slots)
-    return Outcome(status, output_format=request.graph.output_format)
+        return run_in_process(request, settings, slots=slots)
 
 
 def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:

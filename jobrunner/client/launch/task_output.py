@@ -46,7 +46,9 @@ class TaskOutput:
             for line in self._new_lines(has_ended=has_ended):
                 self._line_count += 1
                 if self._line_count > LINES_MAX:
-                    sys.stderr.write(f"only the first {LINES_MAX} lines of the tasks' output are shown; {self._advice}\n")
+                    sys.stderr.write(
+                        f"only the first {LINES_MAX} lines of the tasks' output are shown; {self._advice}\n"
+                    )
                     return
                 sys.stderr.write(f"{line}\n")
 
