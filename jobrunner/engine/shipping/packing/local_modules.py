@@ -141,9 +141,12 @@ class _ModuleSearch:
         except OSError:
             source = "".join(linecache.getlines(file)).encode()
         self._modules[MAIN_ALIAS] = ModuleSource(MAIN_ALIAS, file, source, was_imported=True)
-        if main.__package__:
-            self.add_module(main.__package__)
-        self.scan(_code_with_imports(source, file), package=main.__package__ or "")
+
+        # IPython's %run clears the module of an earlier run, and does not restore this attribute.
+        package = getattr(main, "__package__", None) or ""
+        if package:
+            self.add_module(package)
+        self.scan(_code_with_imports(source, file), package=package)
 
     def scan(self, codes: Iterable[CodeType], *, package: str, is_required: bool = False) -> None:
         """Add the modules that `codes` import, resolving relative imports against `package`."""
