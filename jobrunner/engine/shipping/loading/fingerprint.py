@@ -38,6 +38,10 @@ _FEW_PARTS = 64
 
 # A handle is an object with unpicklable state, such as a client. Containers from these modules are never handles.
 CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
+
+# Loggers, progress bars and widgets lead to a notebook's kernel, and from there to all variables of the notebook.
+_KERNEL_MODULES = ("ipykernel.", "IPython.terminal.", "marimo._runtime.context.", "marimo._messaging.streams")
+
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
 
@@ -209,6 +213,11 @@ class Fingerprinter:
 
     def _represent_instance(self, value: Any) -> Any:
         cls = type(value)
+        if str(cls.__module__).startswith(_KERNEL_MODULES):
+            self._unpicklable_count += 1
+            self.handle = cls
+            return "handle", cls.__qualname__
+
         unpicklable_before = self._unpicklable_count
         is_container = type(value).__module__ in CONTAINER_MODULES
         if is_random_generator(value):

@@ -525,7 +525,8 @@ class JobSnapshot(Fingerprinter):
                 reached.problem = too_large
                 total -= sizes[reached]
 
-        for reached in values:
+        # In the order of discovery, so that the error names a variable of the function, not one that it leads to.
+        for reached in self._values.values():
             reached.is_too_large = reached.problem == too_large
             if reached.problem and not self._may_be_imported(reached):
                 raise SpecError(
