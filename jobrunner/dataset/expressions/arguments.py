@@ -25,6 +25,7 @@ _Option = TypeVar("_Option", str, int, bool)
 
 
 _CONSTANT_TYPES = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
+_TEMPORAL_FIELDS = ("year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo", "fold")
 _TYPE_DESCRIPTIONS = {str: "a string", int: "an integer", bool: "True or False"}
 _SHOWN_ITEMS = 10
 
@@ -78,7 +79,7 @@ def literal_value(value: Any) -> object:
     if isinstance(value, time) and value.tzinfo is not None:
         raise SpecError(f"the constant {value!r} must be a time of day without a zone")
 
-    if type(value) in _CONSTANT_TYPES:
+    if type(value) in _CONSTANT_TYPES and not isinstance(value, date):
         return value
     if isinstance(value, list | tuple):
         return [literal_value(item) for item in value]
@@ -96,16 +97,26 @@ def literal_value(value: Any) -> object:
     except arrow.NoPythonValue as error:
         raise SpecError(f"cannot use the constant {value!r:.200}: {error}") from None
 
-    if library == "pandas":
-        if type(value).__name__ in ("NaTType", "NAType"):
-            return None
-        if isinstance(value, datetime) and not getattr(value, "nanosecond", 0):
-            return datetime.combine(value.date(), value.timetz())
-        if isinstance(value, timedelta) and not getattr(value, "nanoseconds", 0):
-            return timedelta(value.days, value.seconds, value.microseconds)
+    if library == "pandas" and type(value).__name__ in ("NaTType", "NAType"):
+        return None
+
+    has_nanoseconds = getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0)
+    # The durations of other libraries may count calendar months.
+    if library == "pandas" and isinstance(value, timedelta) and not has_nanoseconds:
+        return timedelta(value.days, value.seconds, value.microseconds)
+    if isinstance(value, date | time) and not has_nanoseconds:
+        return _without_subclass(value)
 
     allowed = "None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those"
     raise SpecError(f"{value!r:.200} of type {type(value).__name__} cannot be a constant; use {allowed}")
+
+
+def _without_subclass(value: date | time) -> object:
+    """Convert an instance of a subclass, such as those of pandas, Pendulum and freezegun, to the standard class."""
+    # freezegun also replaces the names `date` and `datetime` in this module.
+    standard: Any = next(cls for cls in type(value).__mro__ if cls.__module__ == "datetime")
+    fields = {name: getattr(value, name) for name in _TEMPORAL_FIELDS if hasattr(standard, name)}
+    return standard(**fields)
 
 
 def shown_value(value: object) -> str:
