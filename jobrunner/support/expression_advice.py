@@ -59,6 +59,23 @@ _SEVERAL_ROWS_FIXES = {
     },
 }
 
+# Our names for the top-level names of pandas, Polars, Spark and Ray Data, which are given in their `_plain_spelling`.
+_TOP_LEVEL_FIXES = {
+    **dict.fromkeys(("frompandas", "frompolars", "dataframe", "createdataframe"), "jr.from_arrow(frame)"),
+    **dict.fromkeys(("parallelize", "range", "fromlist", "fromdicts", "fromrecords"), "jr.from_items(items)"),
+    **dict.fromkeys(("avg", "average"), "jr.Mean"),
+    **dict.fromkeys(("stddev", "stdev"), "jr.Std"),
+    **dict.fromkeys(("var", "variance"), "jr.Std, and square the result"),
+    **dict.fromkeys(("median", "percentile"), "jr.Quantile"),
+    **dict.fromkeys(("distinct", "nunique"), "jr.Distinct to count distinct values"),
+    **dict.fromkeys(("collectlist", "arrayagg"), "jr.Collect"),
+    **dict.fromkeys(("concat", "union"), "the dataset's union() for rows, or jr.concat_str() for text"),
+    **dict.fromkeys(("merge", "join"), "the dataset's join()"),
+    **dict.fromkeys(("udf", "pandasudf"), "jr.apply(function, *columns, type=), or the dataset's map()"),
+    **dict.fromkeys(("init", "sparksession"), "jr.configure() for defaults; a run starts its own cluster"),
+    "column": "jr.col(name)",
+}
+
 
 def expression_advice(name: str) -> str:
     """Return the way to get a function or a method that expressions lack, such as "sin" or "str.reverse"."""
@@ -70,12 +87,27 @@ def top_level_advice(name: str, known: Collection[str]) -> str:
     """Return advice for a name that the package lacks, which may be a typo or a function of Polars."""
     from difflib import get_close_matches  # Lazy, because every task imports this module.
 
+    spelling = _plain_spelling(name)
+    if fix := _TOP_LEVEL_FIXES.get(spelling):
+        return f"use {fix}"
     if name.startswith(("read_", "scan_")):
         return f"the readers are {', '.join(sorted(each for each in known if each.startswith('read')))}"
 
+    similar = [each for each in known if _plain_spelling(each) == spelling]
+    if similar and name not in _SEVERAL_ROWS_FIXES:
+        return f"did you mean {similar[0]}?"
+
     # A similar name may mean something else, as min_horizontal does for mean_horizontal, so the advice stays.
     guess = "".join(f"did you mean {each}? Otherwise, " for each in get_close_matches(name, known, n=1, cutoff=0.8))
+    if name.startswith("from_"):
+        return f"{guess}use jr.from_arrow() for a table or a data frame, or jr.from_items() for Python objects"
+    if name[:1].isupper():
+        return f"{guess}see dir(jobrunner) for all names; for an aggregate that is missing, subclass jr.Aggregate"
     return f"{guess}for an expression, {expression_advice(name)}"
+
+
+def _plain_spelling(name: str) -> str:
+    return name.lower().replace("_", "")
 
 
 def polars_advice(feature: str) -> str:
