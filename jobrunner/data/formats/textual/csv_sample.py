@@ -1,10 +1,17 @@
-"""The size of a sample of CSV files, and the search of such a sample for line breaks in quotes."""
+"""Samples of CSV files: their size, a cache of what they have shown, and the search for line breaks in quotes."""
 
-from collections.abc import Sequence
+import os
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+from typing import TypeVar, cast
 
 from jobrunner.data.formats.lazy_imports import np
 from jobrunner.data.storage.filesystem import map_urls, open_input, read_exactly
+from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.spec.plan_values import InputFile
+
+_Answer = TypeVar("_Answer")
 
 SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
 
@@ -15,6 +22,34 @@ SAMPLED_FILES = 32  # The first file that contains each column is sampled too.
 
 # The number of ranges sampled from a file that is larger than its part of SAMPLE_BYTES.
 WINDOWS = 8
+
+# A smaller input is quick to sample, and could be rewritten within one tick of the file system's clock.
+_CACHED_BYTES_MIN = 1 << 20
+
+_ANSWERS_MAX = 64
+_answers: OrderedDict[Hashable, object] = OrderedDict()
+
+
+def sample_once(files: Sequence[InputFile], sample: Callable[[], _Answer], *, question: Hashable) -> _Answer:
+    """Return `sample()`, or its earlier result if `files` have not changed since. Raises OSError.
+
+    `question` must contain everything else that the result depends on.
+    """
+    has_versions = all(file.etag or is_local(file.url) for file in files)
+    if not has_versions or sum(file.bytes for file in files) < _CACHED_BYTES_MIN:
+        return sample()
+
+    # Tools such as `cp -p` set the modification time, but nothing can set the change time.
+    change_times = tuple(os.stat(local_path(file.url)).st_ctime_ns for file in files if is_local(file.url))
+    key = (question, tuple(files), change_times)
+
+    answer = _answers.pop(key, None)
+    if answer is None:
+        answer = sample()
+    _answers[key] = answer
+    if len(_answers) > _ANSWERS_MAX:
+        _answers.popitem(last=False)
+    return cast(_Answer, answer)
 
 
 def has_odd_quotes(lines: bytes, quote: str) -> bool:
@@ -30,6 +65,10 @@ def has_odd_quotes(lines: bytes, quote: str) -> bool:
 def sample_quotes_newlines(files: Sequence[InputFile], quote: str) -> bool:
     """Return whether a line has an unpaired quote, in windows like those from which types are inferred."""
     sampled = files[:: -(-len(files) // SAMPLED_FILES)]
+    return sample_once(sampled, partial(_has_odd_window, sampled, quote), question=("odd quotes", quote))
+
+
+def _has_odd_window(sampled: Sequence[InputFile], quote: str) -> bool:
     budget_bytes = SAMPLE_BYTES // len(sampled)
     window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // WINDOWS)
     count = max(2, budget_bytes // window_bytes)

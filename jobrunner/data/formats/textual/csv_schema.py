@@ -14,9 +14,10 @@ import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from operator import attrgetter
 from typing import BinaryIO
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import (
@@ -37,6 +38,7 @@ from jobrunner.data.formats.textual.csv_sample import (
     SAMPLED_FILES,
     WINDOWS,
     has_odd_quotes,
+    sample_once,
 )
 from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
 from jobrunner.data.storage.partition_columns import file_columns
@@ -119,23 +121,41 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     # `unparsed` columns stay text until they are written, so they need no inference.
     untyped_names = [name for name in names if name not in types and name not in expected.unparsed]
-    blank_names = []
+    blank_names: list[str] = []
     if untyped_names and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})
-        sample, has_all_rows = _sample(options, sampled, untyped_names, context)
-        for name, texts in sample.items():
-            inferred = value_texts.infer_type(texts)
-            if has_all_rows and len(sampled) == len(files) and texts.null_count == len(texts):
-                inferred = pa.null()
-            types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
-
-        blank_names = [name for name in sample if types[name] == pa.string() and value_texts.is_blank(sample[name])]
-        string_columns = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
-        if string_columns:
-            _suggest_null_values(options, files[0], {name: sample[name] for name in string_columns})
+        has_all_files = len(sampled) == len(files)
+        infer = partial(_infer_types, options, sampled, untyped_names, context, has_all_files=has_all_files)
+        read_settings = (context.encoding, context.errors, context.line_bytes_max, context.partitioned)
+        question = repr((type(options), astuple(options), untyped_names, has_all_files, read_settings, expected))
+        inferred_types, blank_names = sample_once(sampled, infer, question=question)
+        types |= inferred_types
 
     metadata = {BLANK_COLUMNS: json.dumps(blank_names)} if blank_names else None
     return pa.schema([(name, types.get(name, pa.string())) for name in names], metadata)
+
+
+def _infer_types(
+    options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext, *, has_all_files: bool
+) -> tuple[dict[str, pa.DataType], list[str]]:
+    """Sample these files, and return the types of the named columns, and the names of those that are blank."""
+    expected = planning_of(context).expected
+    sample, has_all_rows = _sample(options, files, names, context)
+
+    types = {}
+    for name, texts in sample.items():
+        inferred = value_texts.infer_type(texts)
+        if has_all_rows and has_all_files and texts.null_count == len(texts):
+            inferred = pa.null()
+        types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
+
+    string_columns = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
+    if string_columns:
+        first_file = min(files, key=attrgetter("url"))
+        _suggest_null_values(options, first_file, {name: sample[name] for name in string_columns})
+
+    blank_names = [name for name in sample if types[name] == pa.string() and value_texts.is_blank(sample[name])]
+    return types, blank_names
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -274,5 +294,5 @@ def _suggest_null_values(options: CsvOptions, file: InputFile, text_columns: Map
 
 @lru_cache(maxsize=256)
 def _warn_once(message: str) -> None:
-    """Log a warning only once, although every action on a dataset infers its schema again."""
+    """Log a warning only once, although several actions may infer the same schema."""
     logger.warning("%s", message)
