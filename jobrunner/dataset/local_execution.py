@@ -6,7 +6,7 @@ their files are listed only once.
 
 import glob
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
 
 from jobrunner.client.job import Job
@@ -17,8 +17,8 @@ from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
-from jobrunner.dataset.nodes import ReadNode, reads_of
-from jobrunner.dataset.plan import Node, topological
+from jobrunner.dataset.nodes import LimitNode, ReadNode, reads_of
+from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.planning.estimates import RECORDS_MAX
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
@@ -32,7 +32,11 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 # One CPU processes this much in about the time that a cluster takes to start.
 SMALL_BYTES_MAX = 32 << 20
 
-_TOO_LARGE_BYTES = SMALL_BYTES_MAX + 1
+# The display of a dataset may process this much, which takes a few seconds at most.
+_DISPLAY_BYTES_MAX = 4 * SMALL_BYTES_MAX
+_DISPLAY_ROWS_MAX = 100_000
+
+_TOO_LARGE_BYTES = _DISPLAY_BYTES_MAX + 1
 
 # Opening a file takes about as long as processing this many bytes.
 _FILE_OPEN_BYTES = 8 << 10
@@ -48,6 +52,7 @@ _TABLE_SPEEDUP = 12
 # Each row counts as at least this many bytes, however well it is compressed.
 _ROW_BYTES = 4
 
+_ALL_ROWS = frozenset({"all rows"})
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name", "progress"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
@@ -68,7 +73,32 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
     return has_cluster_settings or bool(settings.output.external_lock)
 
 
-def looks_large(reads: Iterable[ReadNode]) -> bool:
+def is_quick_to_display(plan: ResolvedPlan) -> bool:
+    """Return whether the sources of an optimized plan are known to be small, except those that a limit cuts short."""
+    needs = trace_back(plan.root, _ALL_ROWS, _rows_needed)
+    whole_reads = [node for node in reads_of(plan.root) if needs[node]]
+    typed_bytes = sum(_source_bytes(plan.pruned_source(node)) for node in whole_reads if node in plan.scans)
+
+    schemaless = [node for node in whole_reads if node not in plan.scans]
+    if typed_bytes > _DISPLAY_BYTES_MAX or not all(map(_has_local_size, schemaless)):
+        return False
+    return not looks_large(schemaless, bytes_max=_DISPLAY_BYTES_MAX - typed_bytes)
+
+
+def _rows_needed(edge: PlanEdge, needed: Set[str]) -> Set[str]:
+    """Return `_ALL_ROWS` if a node reads this input to its end, given what is `needed` of the node."""
+    if edge.use.shuffles:
+        return _ALL_ROWS
+    if isinstance(edge.node, LimitNode) and edge.node.count <= _DISPLAY_ROWS_MAX:
+        return set()
+    return needed if edge.use.role is InputRole.EACH_ROW else _ALL_ROWS
+
+
+def _has_local_size(node: ReadNode) -> bool:
+    return isinstance(node.source.format, Items) or any(_local_paths(node))
+
+
+def looks_large(reads: Iterable[ReadNode], *, bytes_max: int = SMALL_BYTES_MAX) -> bool:
     """Return whether these sources' items or local files are too large for local execution, without importing Arrow."""
     size = 0
     for node in reads:
@@ -78,7 +108,7 @@ def looks_large(reads: Iterable[ReadNode]) -> bool:
             # Planning reports the error later.
             with suppress(OSError):
                 size += _FILE_OPEN_BYTES + os.path.getsize(path)
-            if size > SMALL_BYTES_MAX:
+            if size > bytes_max:
                 return True
     return False
 

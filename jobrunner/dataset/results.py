@@ -41,6 +41,7 @@ from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
 from jobrunner.dataset.local_execution import (
     SMALL_BYTES_MAX,
+    is_quick_to_display,
     looks_large,
     needs_cluster,
     scanned_bytes,
@@ -86,7 +87,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PREVIEW_ROWS = 10
-PREVIEW_INPUT_RECORDS = 1_000
 _OBJECT_BYTES_MIN = 100  # For each collected row, or each line that encodes one.
 _UNSHARED_DIRECTORY_MESSAGE = (
     "output: collect(), materialize() and the like put their result in a temporary directory, which the workers' hosts "
@@ -548,7 +548,7 @@ def as_text(first_rows: pa.Table | list[object]) -> str:
 
 
 def notebook_html(node: Node, limited: LimitNode) -> str:
-    """Render a node's schema and plan as HTML, with a preview of `limited` if that calls no user function."""
+    """Render a node's schema and plan as HTML, with the rows of `limited` if they are cheap to compute."""
     from jobrunner.client.remote.notebook import table_html
 
     parts = []
@@ -560,9 +560,8 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
             parts.append(
                 table_html(["column", "type"], zip(schema.names, map(str, schema.types), strict=True), "Schema")
             )
-        parts.append(f"<pre>{escape(Runs(node).explain())}</pre>")
-        if not any(step.functions for step in topological(node)):
-            parts.insert(0, _preview_html(limited))
+        parts.append(f"<p>Plan</p><pre>{escape(Runs(node).explain())}</pre>")
+        parts.insert(0, _preview_html(limited))
     except JobrunnerError as error:
         parts.append(f"<pre>{escape(error.message)}</pre>")
     return "".join(parts)
@@ -571,17 +570,24 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
 def _preview_html(node: LimitNode) -> str:
     from jobrunner.client.remote.notebook import table_html
 
-    options: CollectOptions = {}
-    caption = f"The first {PREVIEW_ROWS} rows at most"
+    if any(step.functions for step in topological(node)):
+        return "<p>Call <code>show()</code> to see rows. That runs your functions.</p>"
+
+    options: CollectOptions = {"settings": default_settings()}
     if not _is_scan(node):
-        options = {"inline": True, "limit": PREVIEW_INPUT_RECORDS, "slots": 1}
-        caption = (
-            f"Preview: up to {PREVIEW_ROWS} rows, computed from the first {PREVIEW_INPUT_RECORDS:,} of each source"
-        )
-    records = Runs(node).first_rows(node, {**options, "settings": default_settings()})
+        with default_storage().applied():
+            plan = resolve(as_planned_now(node), default_settings())
+            if not is_quick_to_display(Compiler(plan).plan):
+                return "<p>Call <code>show()</code> to see rows. That reads the whole input.</p>"
+        # A single task stops reading as soon as a limit is reached.
+        options |= {"inline": True, "slots": 1, "mappers": 1}
+
+    records = Runs(node).first_rows(node, options)
     if not isinstance(records, list):
         from jobrunner.dataset.tables.columns import shown_row
 
         records = [shown_row(batch, row) for batch in records.to_batches() for row in range(len(batch))]
+
     names, rows = _as_rows(records)
+    caption = f"The first {PREVIEW_ROWS} rows" if len(rows) == PREVIEW_ROWS else counted(len(rows), "row")
     return table_html(names, ([row.get(name) for name in names] for row in rows), caption)

@@ -72,7 +72,7 @@ def output_html(status: JobStatus) -> str | None:
 def table_html(names: Iterable[object], rows: Iterable[Iterable[object]], caption: str) -> str:
     head = "".join(f"<th>{_cell(name)}</th>" for name in names)
     body = "".join(_row_html(row) for row in rows)
-    return f"<table><tr>{head}</tr>{body}</table><p>{escape(caption)}</p>"
+    return f"<p>{escape(caption)}</p><table><tr>{head}</tr>{body}</table>"
 
 
 def _row_html(row: Iterable[object]) -> str:
