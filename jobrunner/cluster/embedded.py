@@ -120,13 +120,16 @@ class EmbeddedCluster:
         """The cluster's settings, including the paths of any TLS certificates."""
         return self._cluster.settings()
 
+    @property
+    def ui_url(self) -> str:
+        """The sign-in link of the web UI, or "" if the masters need a client certificate, which browsers lack."""
+        return "" if self.settings.cluster.tls_ca else run_link(self.addresses[0], self.token, 0)
+
     def web_ui_line(self) -> str:
         """Return a message that explains how to open the web UI."""
-        section = self.settings.cluster
-        # Browsers have no client certificate.
-        if section.tls_ca:
-            return f"web UI: run `jobrunner ui --dir {shlex.quote(str(self.directory))}` on {section.host}"
-        return f"web UI: {run_link(self.addresses[0], self.token, 0)}"
+        if self.ui_url:
+            return f"web UI: {self.ui_url}"
+        return f"web UI: run `jobrunner ui --dir {shlex.quote(str(self.directory))}` on {self.settings.cluster.host}"
 
     def job_committed(self, lineage: str) -> None:
         """Mark saved work as obsolete: this job's, stored under the name `lineage`, and older work for its output."""

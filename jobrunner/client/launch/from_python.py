@@ -105,13 +105,14 @@ def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
 
 
 def _python_progress(options: RunOptions, started: RunStart) -> AbstractContextManager[OnStatus | None]:
-    from jobrunner.client.remote.notebook import notebook_progress
+    from jobrunner.client.remote.notebook import is_notebook, notebook_progress
 
     if options.get("progress") is False or options.get("inline"):
         return nullcontext()
-    if show := notebook_progress():
-        return nullcontext(show)
+    if is_notebook():
+        return notebook_progress(started.ui_url)
 
+    show = None
     # A job on Ray may wait a long time, and a log is often its only display.
     if started.cluster is not None and started.cluster.ray_workers is not None:
         display = PlainDisplay(sys.stderr)

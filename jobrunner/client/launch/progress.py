@@ -21,6 +21,7 @@ class RunStart(msgspec.Struct, frozen=True):
 
     request: "JobRequest"
     cluster: "EmbeddedCluster | None" = None  # Set if the cluster was started for this job.
+    ui_url: str = ""  # The start page of the web UI, if a browser can open it directly.
 
 
 class Outcome(msgspec.Struct, frozen=True):

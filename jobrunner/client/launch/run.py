@@ -88,7 +88,7 @@ def run_embedded(
 
         cluster.begin_job(request.job, built.plan.output.url)
         cluster.wait_for_masters()
-        with progress(RunStart(request, cluster)) as on_status:
+        with progress(RunStart(request, cluster, ui_url=cluster.ui_url)) as on_status:
             return run_planned_embedded(cluster, built, on_status)
 
 
@@ -101,7 +101,7 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
     cluster = remote_cluster(client)
     request = launch.load_job()
     handle = submit(cluster, request)
-    with progress(RunStart(request)) as on_status:
+    with progress(RunStart(request, ui_url=cluster.connection.ui_url)) as on_status:
         if is_temporary_output(request.output):
             # The caller deletes this output next, so all tasks must have ended.
             wait_for_job(handle, on_status, cleans_up=lambda _: True)

@@ -57,9 +57,12 @@ _SIGNAL_POLL_S = 0.2
 class ClusterConnection:
     """A thread-safe, blocking connection to the masters."""
 
-    def __init__(self, connect: Callable[[], "MasterClient"], limits: LimitsSection, options: str = "") -> None:
+    def __init__(
+        self, connect: Callable[[], "MasterClient"], limits: LimitsSection, options: str = "", *, ui_url: str = ""
+    ) -> None:
         """Create a connection. `options` selects the cluster in suggested commands, as in "--dir .jobrunner"."""
         self.options = options
+        self.ui_url = ui_url  # The start page of the web UI, if a browser can open it directly.
         self._connect = connect
         self._limits = limits
         # Guards the start and the end of the loop. It is reentrant in case Ctrl-C leaves it held: see `_schedule`.

@@ -176,7 +176,9 @@ class JobHandle(NoPublicConstructor):
             TimeoutError: The job has not finished in time, or no leader has answered. The job is not stopped.
             Unavailable: No leader has answered for `limits.connect_timeout_ms`, and the timeout has not expired.
         """
-        return self._result(wait_for_end(self, notebook_progress(), timeout))
+        with notebook_progress(self._connection.ui_url) as on_status:
+            status = wait_for_end(self, on_status, timeout)
+        return self._result(status)
 
     async def _await_result(self) -> JobResult:
         """Wait as `wait` does, from another event loop."""
@@ -209,16 +211,22 @@ class JobHandle(NoPublicConstructor):
 
         Raises TimeoutError after `timeout` seconds.
         """
-        deadline = deadline_after(timeout)
         last_version: object = None
-        while True:
-            wait_ms = 0 if last_version is None else _WATCH_MS
-            status = self._connection.run(self._poll(wait_ms, deadline))
+        for status in self._poll_statuses(timeout):
             version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
             if version != last_version:
                 last_version = version
-                self._check_output(status, deadline)
                 yield status
+
+    def _poll_statuses(self, timeout: float | None) -> Iterator[JobStatus]:
+        """Like `watch`, but also yield an unchanged status, so that a display can update its clock."""
+        deadline = deadline_after(timeout)
+        wait_ms = 0
+        while True:
+            status = self._connection.run(self._poll(wait_ms, deadline))
+            wait_ms = _WATCH_MS
+            self._check_output(status, deadline)
+            yield status
 
             if status.state in ENDED:
                 return
@@ -340,7 +348,7 @@ def wait_for_end(
     """Return the job's final status. Raises TimeoutError after `timeout_s`."""
     if on_status is None:
         return handle.ended(timeout_s)
-    for status in handle.watch(timeout_s):
+    for status in handle._poll_statuses(timeout_s):
         on_status(status)
     return status
 

@@ -1,13 +1,17 @@
 """Notebook display of a job's progress and of the first rows of its output."""
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
 from html import escape
+from urllib.parse import urlsplit
 
 from jobrunner.commit.reader import open_output
 from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.system.clock import parse_rfc3339, wall_ms
 
 _ROWS = 20
 
@@ -15,43 +19,78 @@ _ROWS = 20
 _CHARS_MAX = 200
 
 
-def notebook_progress() -> Callable[[JobStatus], None] | None:
-    """Return a callback that updates a progress display in the current cell, or None outside a notebook."""
+def is_notebook() -> bool:
+    return _is_jupyter() or _is_marimo()
+
+
+def _is_jupyter() -> bool:
     ipython = sys.modules.get("IPython")
     # A terminal has no kernel.
-    if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
-        return None
-    display = ipython.display.display
-    display_handle = None
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
+def _is_marimo() -> bool:
+    marimo = sys.modules.get("marimo")
+    return marimo is not None and marimo.running_in_notebook()
+
+
+@contextmanager
+def notebook_progress(ui_url: str) -> Iterator[Callable[[JobStatus], None] | None]:
+    """Yield a callback that updates a progress display in the current cell, or None outside a notebook.
+
+    `ui_url` is the start page of the cluster's web UI, or "" if a browser cannot open it directly.
+    """
+    if _is_jupyter():
+        yield _jupyter_progress(ui_url)
+    elif _is_marimo():
+        with sys.modules["marimo"].status.spinner() as spinner:
+            yield lambda status: spinner.update(subtitle=_progress_html(status, ui_url))
+    else:
+        yield None
+
+
+def _jupyter_progress(ui_url: str) -> Callable[[JobStatus], None]:
+    handle = sys.modules["IPython"].display.DisplayHandle()
+    shown = None
 
     def show(status: JobStatus) -> None:
-        nonlocal display_handle
-        data = {"text/plain": progress_text(status), "text/html": progress_html(status)}
-        if display_handle is None:
-            display_handle = display(data, raw=True, display_id=True)
-        else:
-            display_handle.update(data, raw=True)
+        nonlocal shown
+        data = {"text/plain": _progress_text(status), "text/html": _progress_html(status, ui_url)}
+        if shown is None:
+            handle.display(data, raw=True)
+        elif data != shown:
+            handle.update(data, raw=True)
+        shown = data
 
     return show
 
 
-def progress_text(status: JobStatus) -> str:
+def _progress_text(status: JobStatus) -> str:
     status = by_operation(status)
     stages = ", ".join(f"{stage.name} {stage.done}/{stage.tasks}" for stage in status.stages)
-    return f"{status.name} {status.state.value}: {stages}"
+    return f"{status.name} {status.state.value}: {stages}; {_elapsed(status)} elapsed"
 
 
-def progress_html(status: JobStatus) -> str:
+def _progress_html(status: JobStatus, ui_url: str) -> str:
     status = by_operation(status)
-    bars = "".join(
-        f' {escape(stage.name)} <progress max="{stage.tasks}" value="{stage.done}"></progress>'
-        f" {stage.done}/{stage.tasks}"
-        for stage in status.stages
-    )
-    waiting = ""
+    link = "web UI: <code>jobrunner ui</code>"
+    if ui_url:
+        job_url = urlsplit(ui_url)._replace(query=f"job={status.id}").geturl()
+        link = f'<a href="{escape(job_url)}" target="_blank">web UI</a>'
+
+    lines = [f"{escape(status.name)} <b>{status.state.value}</b>, {_elapsed(status)} elapsed, {link}"]
+    for stage in status.stages:
+        bar = f'<progress max="{stage.tasks}" value="{stage.done}"></progress>'
+        lines.append(f"{bar} {stage.done}/{stage.tasks} {escape(stage.name)}")
     if status.waiting_for:
-        waiting = f" waiting for {escape(status.waiting_for)}"
-    return f'<div title="{escape(status.id)}">{escape(status.name)} <b>{status.state.value}</b>{bars}{waiting}</div>'
+        lines.append(f"waiting for {escape(status.waiting_for)}")
+    return f'<div title="{escape(status.id)}">{"<br>".join(lines)}</div>'
+
+
+def _elapsed(status: JobStatus) -> timedelta:
+    end_ms = parse_rfc3339(status.finished_at) if status.finished_at else wall_ms()
+    elapsed_ms = max(0, end_ms - parse_rfc3339(status.submitted_at))
+    return timedelta(seconds=elapsed_ms // 1000)
 
 
 def output_html(status: JobStatus) -> str | None:

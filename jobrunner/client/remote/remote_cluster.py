@@ -39,7 +39,9 @@ class RemoteCluster:
         self.grant = claims_of(token)
 
         connect = partial(connect_masters, addresses, cluster_id=cluster_id, cluster_token=token, settings=settings)
-        self.connection = ClusterConnection(connect, settings.limits, options)
+        # Browsers have no client certificate.
+        ui_url = "" if settings.cluster.tls_ca else f"http://{addresses[0]}/"
+        self.connection = ClusterConnection(connect, settings.limits, options, ui_url=ui_url)
         self.sessions = Sessions(self.connection)
 
     def close(self) -> None:

@@ -46,6 +46,7 @@ class FakeCluster:
     is_deleted: bool = False
     is_reusable: bool = False
     ray_workers: None = None
+    ui_url: str = "http://a:1/"
 
     @property
     def settings(self) -> Settings:
