@@ -155,7 +155,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         return f"<Dataset: {summary(self._node)}>"
 
     def _repr_html_(self) -> str:
-        """Render the schema and the plan for a notebook, and the first rows if that calls none of your functions."""
+        """Render the schema and the plan for a notebook, and the first rows if they are cheap to compute."""
         return results.notebook_html(self._node, self._limit_node(results.PREVIEW_ROWS))
 
     @property

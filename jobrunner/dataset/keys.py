@@ -1,7 +1,7 @@
 """The equality of Python values as keys, and their encoding for `sort` and `distinct`."""
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from datetime import datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
@@ -12,10 +12,11 @@ from typing import Any
 from uuid import UUID
 
 from jobrunner.data.columns.fields import MapDict, as_row
+from jobrunner.support.dates import Standard
 from jobrunner.support.encoding.missing_values import is_missing
 
 # Values of these types are their own `canonical` form.
-CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, date, time, timedelta})
+CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, Standard.date, time, timedelta})
 
 
 # --- the equality of keys --------------------------------------------------------------------------------------------
@@ -33,7 +34,7 @@ def canonical(key: object) -> object:
 def are_canonical(values: Sequence[object]) -> bool:
     """Return True for scalars that neither `canonical` nor `as_shuffle_key` changes."""
     classes = set(map(type, values))
-    return classes <= CANONICAL_TYPES or (classes == {datetime} and not any(map(attrgetter("tzinfo"), values)))
+    return classes <= CANONICAL_TYPES or (classes == {Standard.datetime} and not any(map(attrgetter("tzinfo"), values)))
 
 
 def with_text_uuids(key: object) -> object:
@@ -78,7 +79,7 @@ def with_fixed_offsets(value: object) -> object:
 
 
 def with_original_zones(value: Any) -> Any:
-    if type(value) is datetime and type(value.tzinfo) is _PinnedOffset:
+    if type(value) is Standard.datetime and type(value.tzinfo) is _PinnedOffset:
         return value.tzinfo.original
     if isinstance(value, tuple):
         return _map_tuple(with_original_zones, value)

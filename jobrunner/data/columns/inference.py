@@ -6,7 +6,7 @@ tuple of a string and a number.
 
 import re
 from collections.abc import Callable, Sequence
-from datetime import date, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from itertools import chain
@@ -19,6 +19,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import EXACT, NUMPY, NoPythonValue, decimal_column, from_numpy
 from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
+from jobrunner.support.dates import Standard
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 UNDECODABLE_TEXT = (
@@ -32,7 +33,7 @@ _NAMES_MAX = 1_000
 _NONE = type(None)
 _DATEUTIL_FILE = re.compile(r"tzfile\('(?:.*/zoneinfo/)?([A-Z][\w/+-]*)'\)")
 _COLUMN_TYPE_BY_CLASS: dict[type, str] = {
-    _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", date: "date", time: "time",
+    _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", Standard.date: "date", time: "time",
     timedelta: "timedelta",
 }  # fmt: skip
 _ARROW_TYPES: dict[str, pa.DataType] = {
@@ -119,7 +120,7 @@ def _type_of_class(kind: type, values: Sequence[Any], type_of_items: _TypeOf) ->
     non_null = [value for value in values if value is not None]
     if kind is Decimal:
         return _decimal_type(non_null)
-    if kind is datetime:
+    if kind is Standard.datetime:
         return merge_types(sorted(datetime_types(non_null)))
     if kind is tuple and len(set(map(len, non_null))) == 1 and non_null[0]:
         return _none_if_conflicting(["tuple", *map(type_of_items, zip(*non_null, strict=True))])
@@ -201,7 +202,7 @@ def _datetime_type(zone: Any) -> str:
     return f"datetime {name}"
 
 
-PLAIN_CLASSES = {*_COLUMN_TYPE_BY_CLASS, int, Decimal, datetime, tuple, list, dict}
+PLAIN_CLASSES = {*_COLUMN_TYPE_BY_CLASS, int, Decimal, Standard.datetime, tuple, list, dict}
 
 
 def plain_value(value: Any) -> Any:
@@ -254,6 +255,7 @@ def _vector_item_type(values: Sequence[Any]) -> str | None:
 _CONVERTERS_BY_BASE_CLASS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
     (tuple, tuple), (list, list), (dict, dict),
-    (datetime, lambda value: datetime.combine(value.date(), value.timetz(), value.tzinfo)),
+    (datetime, lambda value: Standard.datetime.combine(value.date(), value.timetz(), value.tzinfo)),
+    (Standard.date, lambda value: Standard.date(value.year, value.month, value.day)),
     (timedelta, lambda value: timedelta(value.days, value.seconds, value.microseconds)),
 )  # fmt: skip

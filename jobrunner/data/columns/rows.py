@@ -62,6 +62,7 @@ from jobrunner.data.columns.types import (
     wider_type,
     with_fields,
 )
+from jobrunner.support.dates import Standard
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.spec.column_types import (
     SCALE,
@@ -447,11 +448,13 @@ def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
 def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
     """Convert scalars whose Arrow type depends on their values, or which are too rare for an entry in `_BUILDERS`."""
     column_type = (
-        merge_types(sorted(inference.datetime_types(values))) if kind is datetime else inference.type_of(values)
+        merge_types(sorted(inference.datetime_types(values)))
+        if kind is Standard.datetime
+        else inference.type_of(values)
     )
     if column_type is None:
         raise ColumnTypeError("the values have no common type, as for datetimes with and without a time zone")
-    if kind is datetime:
+    if kind is Standard.datetime:
         return _datetimes(values, column_type)
     target = inference.scalar_arrow_type(column_type)
     if kind is time:
@@ -664,5 +667,5 @@ _BUILDERS: dict[type, Callable[[Sequence[Any]], pa.Array | None]] = {
     float: lambda values: _numbers(np.frombuffer(array("d", values), np.float64)),
     bool: lambda values: _numbers(np.frombuffer(bytes(values), bool)),
     bytes: binary_column,
-    date: _dates,
+    Standard.date: _dates,
 }

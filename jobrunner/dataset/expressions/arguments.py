@@ -3,7 +3,7 @@
 import json
 import sys
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from importlib.util import find_spec
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, get_args
 from uuid import UUID
 
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
+from jobrunner.support.dates import Standard
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.expression_advice import POLARS_STANDS_ALONE, polars_advice
@@ -24,7 +25,9 @@ BatchFormat = Literal["arrow", "pandas", "polars", "numpy"]
 _Option = TypeVar("_Option", str, int, bool)
 
 
-_CONSTANT_TYPES = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
+_CONSTANT_TYPES = frozenset(
+    {type(None), bool, int, float, str, bytes, Decimal, Standard.date, Standard.datetime, time, timedelta}
+)
 _TEMPORAL_FIELDS = ("year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo", "fold")
 _TYPE_DESCRIPTIONS = {str: "a string", int: "an integer", bool: "True or False"}
 _SHOWN_ITEMS = 10
@@ -79,7 +82,7 @@ def literal_value(value: Any) -> object:
     if isinstance(value, time) and value.tzinfo is not None:
         raise SpecError(f"the constant {value!r} must be a time of day without a zone")
 
-    if type(value) in _CONSTANT_TYPES and not isinstance(value, date):
+    if type(value) in _CONSTANT_TYPES:
         return value
     if isinstance(value, list | tuple):
         return [literal_value(item) for item in value]
@@ -113,7 +116,6 @@ def literal_value(value: Any) -> object:
 
 def _without_subclass(value: date | time) -> object:
     """Convert an instance of a subclass, such as those of pandas, Pendulum and freezegun, to the standard class."""
-    # freezegun also replaces the names `date` and `datetime` in this module.
     standard: Any = next(cls for cls in type(value).__mro__ if cls.__module__ == "datetime")
     fields = {name: getattr(value, name) for name in _TEMPORAL_FIELDS if hasattr(standard, name)}
     return standard(**fields)

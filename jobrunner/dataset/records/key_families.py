@@ -1,7 +1,7 @@
 """Finding keys that cannot match or be sorted together, such as text and numbers, among records without a schema."""
 
 from collections.abc import Iterator, Sequence
-from datetime import date, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from functools import lru_cache
 from itertools import product, zip_longest
 from numbers import Number
@@ -10,6 +10,7 @@ from types import NoneType
 from typing import Any
 
 from jobrunner.dataset.plan import JoinSpec, Key
+from jobrunner.support.dates import Standard
 from jobrunner.support.errors import Fatal
 
 # The position in a tuple key (-1 for a scalar key), and the `_family_of` the value there.
@@ -18,7 +19,7 @@ KeyFamily = tuple[int, str]
 _NAIVE = "a datetime without a time zone"
 _AWARE = "a datetime with a time zone"
 _FAMILY_NAMES: dict[type, str] = {
-    str: "text", bytes: "bytes", Number: "a number", date: "a date", time: "a time of day",
+    str: "text", bytes: "bytes", Number: "a number", Standard.date: "a date", time: "a time of day",
     timedelta: "a duration",
 }  # fmt: skip
 _FAMILY_BY_CLASS_NAME = {"datetime64": _NAIVE, "timedelta64": _FAMILY_NAMES[timedelta], "UUID": "a UUID"}

@@ -9,7 +9,7 @@ of an expression an `ArrowColumn`. A column never changes, and converts itself t
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from functools import cached_property, reduce
 from operator import itemgetter
@@ -38,12 +38,27 @@ from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.records.float_marks import float32_paths, marked_at
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
 from jobrunner.dataset.tables.packing import PLAIN_TYPES, has_inferred_type, packed, plain_array, unpacked
+from jobrunner.support.dates import Standard
 from jobrunner.support.errors import Fatal
 
 Part = tuple[Integers, pa.Array]  # Ascending row indices, and the values of those rows.
 
 _NO_ROWS = np.empty(0, np.int64)
-_SCALAR_CLASSES = {NoneType, bool, int, float, str, bytes, date, time, timedelta, Decimal, datetime, UUID, Float32}
+_SCALAR_CLASSES = {
+    NoneType,
+    bool,
+    int,
+    float,
+    str,
+    bytes,
+    Standard.date,
+    time,
+    timedelta,
+    Decimal,
+    Standard.datetime,
+    UUID,
+    Float32,
+}
 
 
 class MixedColumn(ABC):
@@ -321,7 +336,7 @@ def _type_signature(value: Any) -> object:
         return value.bit_length(), value < 0, value == -(1 << 63)
     if value_type is Decimal:
         return value.as_tuple().exponent, value.adjusted()
-    if value_type is datetime:
+    if value_type is Standard.datetime:
         return str(value.tzinfo), value.utcoffset()
     if value_type is list:
         return value_type, *dict.fromkeys(map(_type_signature, value))
@@ -339,7 +354,7 @@ def _type_signature(value: Any) -> object:
 def _operand_type(value: Any, name: str) -> pa.DataType:
     """Return the Arrow type in which a value survives a round trip unchanged. Raises ColumnTypeError."""
     value_type = type(value)
-    if value_type in (Decimal, datetime):
+    if value_type in (Decimal, Standard.datetime):
         return literal_arrow_type(value)
     if value_type is UUID:
         return pa.uuid()

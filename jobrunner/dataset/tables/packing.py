@@ -8,7 +8,6 @@ are pickled too. That loses nothing, so no value depends on its neighbours.
 """
 
 from collections.abc import Sequence, Set
-from datetime import date, datetime
 from functools import reduce
 from itertools import chain, compress, islice, repeat
 from operator import attrgetter, is_not
@@ -33,6 +32,7 @@ from jobrunner.data.columns.rows import column_of, shared_fields
 from jobrunner.data.formats.inputs import dicts_of
 from jobrunner.dataset.plan import HIDDEN_PREFIX
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
+from jobrunner.support.dates import Standard
 
 PACKED_PREFIX = f"{HIDDEN_PREFIX}packed_"  # It starts the name of every packed column.
 PLAIN_TYPES = (
@@ -47,7 +47,7 @@ PLAIN_TYPES = (
 )
 
 _PICKLES = pa.large_binary()
-_PLAIN_CLASSES = frozenset({bool, float, str, bytes, date})
+_PLAIN_CLASSES = frozenset({bool, float, str, bytes, Standard.date})
 
 # Beyond these, the overhead of each array outweighs that of pickling.
 _DEPTH_MAX = 8
@@ -108,7 +108,7 @@ def are_field_names(names: Sequence[str]) -> bool:
 
 def plain_array(values: Sequence[Any], classes: Set[type]) -> pa.Array | None:
     """Convert None and values of these `classes` to one of `PLAIN_TYPES`, or return None if any would change."""
-    if classes == {datetime}:
+    if classes == {Standard.datetime}:
         is_plain = not any(any(map(attrgetter(name), filter(None, values))) for name in ("tzinfo", "fold"))
     elif classes == {int}:
         is_plain = max(map(int.bit_length, filter(None, values)), default=0) < 64

@@ -26,7 +26,7 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
@@ -52,6 +52,7 @@ from jobrunner.data.columns.arrow import (
     wrap_binary,
 )
 from jobrunner.data.columns.rows import column_of
+from jobrunner.support.dates import Standard
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import TaskError
 from jobrunner.support.system.imports import pc
@@ -137,7 +138,7 @@ def _to_builtin(key: object) -> object:
         except NoPythonValue as error:
             raise _unsupported(key, f": {error}") from error
         # A dict treats a datetime64 in days as equal to the same instant in other units, but not to a date.
-        if type(plain) is date:
+        if type(plain) is Standard.date:
             return datetime.combine(plain, _EPOCH.time())
         return plain
 
@@ -285,8 +286,8 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
     Decimal: _encode_decimal,
     str: _encode_str,
     bytes: _encode_bytes,
-    date: lambda key, nested: _DATE + _UINT64.pack(key.toordinal() + _SIGN_BIT),
-    datetime: _encode_datetime,
+    Standard.date: lambda key, nested: _DATE + _UINT64.pack(key.toordinal() + _SIGN_BIT),
+    Standard.datetime: _encode_datetime,
     time: _encode_time,
     timedelta: lambda key, nested: _DURATION + _encode_int(key // _MICROSECOND)[1:],
     UUID: lambda key, nested: _UUID + key.bytes,
@@ -307,13 +308,13 @@ def normalize_key(key: Any) -> Any:
 
     if base is tuple:
         return tuple(map(normalize_key, key))
-    if base is datetime:
-        plain = datetime.combine(key, key.timetz()).replace(fold=0)
+    if base is Standard.datetime:
+        plain = Standard.datetime.combine(key, key.timetz()).replace(fold=0)
         if plain.utcoffset() is None or _depends_on_fold(plain):
             return plain
         return _in_utc(plain)
-    if base is date:
-        return date.fromordinal(key.toordinal())
+    if base is Standard.date:
+        return Standard.date.fromordinal(key.toordinal())
     if base is time:
         return time(key.hour, key.minute, key.second, key.microsecond, key.tzinfo)
     if base is timedelta:
@@ -515,7 +516,7 @@ def _encode_int_list(keys: Sequence[int], nested: bool) -> pa.Array | None:
 
 
 def _encode_naive_datetimes(keys: Sequence[datetime], nested: bool) -> pa.Array | None:
-    if set(map(type, keys)) != {datetime} or any(map(attrgetter("tzinfo"), keys)):
+    if set(map(type, keys)) != {Standard.datetime} or any(map(attrgetter("tzinfo"), keys)):
         return None
     since_1970 = integers_of(column_of(keys))
     return encode_ints(since_1970 + (datetime(1970, 1, 1) - _EPOCH) // _MICROSECOND, tag=_NAIVE)
@@ -534,7 +535,7 @@ _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], pa.Array | None]] = {
     int: _encode_int_list,
     str: _encode_strs,
     bytes: _encode_bytes_list,
-    datetime: _encode_naive_datetimes,
+    Standard.datetime: _encode_naive_datetimes,
     tuple: _encode_tuples,
 }
 

@@ -39,8 +39,9 @@ from zoneinfo import ZoneInfo
 
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.support.dates import Standard
 
-_COMMON_OBJECTS = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
+_COMMON_OBJECTS = (set, frozenset, Decimal, Standard.date, Standard.datetime, timedelta, timezone, UTC, ZoneInfo)
 
 # Kept small, because the memo is copied for each row.
 _MEMO_CLASSES_MAX = 16
@@ -293,7 +294,7 @@ def _new_instance(base: Any, cls: type, *arguments: object) -> object:
 
 def _dispatch_table() -> dict[Any, Any]:
     table: dict[Any, Any] = {cls: cls.__reduce__ for cls in (Decimal, date, timedelta, timezone)}  # For speed only.
-    table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
+    table |= {Standard.datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
     table |= {**_subclass_reducers(), **tensor_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
         table[dateutil_zone] = _reduce_dateutil_zone

@@ -18,7 +18,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import date, datetime, time
+from datetime import date, time
 from decimal import Decimal
 from fractions import Fraction
 from itertools import chain, islice
@@ -52,6 +52,7 @@ from jobrunner.data.formats.outputs import (
     refuse_input_options,
 )
 from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineReader, split_lines
+from jobrunner.support.dates import Standard
 from jobrunner.support.spec.column_types import ColumnType
 
 _SPECIAL = re.compile(r"[\t\n\r\\]")
@@ -485,6 +486,6 @@ _FORMATTERS: dict[type, Callable[[Any], str]] = {
     tuple: _format_json,
     list: _format_json,
     dict: _format_json,
-    date: _format_json,
-    datetime: _format_json,
+    Standard.date: _format_json,
+    Standard.datetime: _format_json,
 }

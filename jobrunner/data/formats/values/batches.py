@@ -9,7 +9,7 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from itertools import chain, pairwise
 from typing import Any, NamedTuple
@@ -31,6 +31,7 @@ from jobrunner.data.columns.rows import (
     transpose,
 )
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
+from jobrunner.support.dates import Standard
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.column_types import SCALE
 
@@ -191,7 +192,7 @@ def _is_homogeneous(values: Sequence[Any]) -> bool:
         return not classes
 
     (kind,) = classes
-    if kind in (str, float, bool, bytes, date, time, timedelta) or issubclass(kind, np.number | np.bool_):
+    if kind in (str, float, bool, bytes, Standard.date, time, timedelta) or issubclass(kind, np.number | np.bool_):
         return True
 
     non_null = [value for value in values if value is not None]
@@ -199,7 +200,7 @@ def _is_homogeneous(values: Sequence[Any]) -> bool:
         return type_of([min(non_null)]) == type_of([max(non_null)]) != "bigint"
     if kind is Decimal:
         return type_of(non_null) == f"decimal {SCALE}"
-    if kind is datetime:
+    if kind is Standard.datetime:
         return len(datetime_types(non_null)) == 1
     if kind is MapDict:
         return len({value.encoded_type for value in non_null}) == 1
