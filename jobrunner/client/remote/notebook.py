@@ -76,7 +76,7 @@ def _progress_html(status: JobStatus, ui_url: str) -> str:
     link = "web UI: <code>jobrunner ui</code>"
     if ui_url:
         job_url = urlsplit(ui_url)._replace(query=f"job={status.id}").geturl()
-        link = f'<a href="{escape(job_url)}" target="_blank">web UI</a>'
+        link = f'<a href="{escape(job_url)}" target="_blank"><u>web UI</u></a>'
 
     lines = [f"{escape(status.name)} <b>{status.state.value}</b>, {_elapsed(status)} elapsed, {link}"]
     for stage in status.stages:

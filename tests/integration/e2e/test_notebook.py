@@ -1,5 +1,8 @@
 """Cell output of jobs run in a real notebook kernel."""
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +18,41 @@ CELLS = [
     "def words(line):\n    return [(word, 1 / (word != '<c>')) for word in line.split()]\n"
     "Job(map=words, reduce=Sum()).run(output='good', params={}, **where)",
     "where['input'] = 'bad.txt'\nJob(map=words, reduce=Sum()).run(output='bad', **where)",
+    "import logging, warnings\n"
+    "import jobrunner as jr\n"
+    "log = logging.getLogger('mine')\n"
+    "log.setLevel('INFO')\n"
+    "def look(number):\n"
+    "    print('printed', number)\n"
+    "    log.info('logged %s', number)\n"
+    "    warnings.warn(f'warned {number}')\n"
+    "    return number\n"
+    "numbers = jr.from_items([7])\n"
+    "rows = numbers.map(look).collect(masters=1, progress=False)",
+    "from loguru import logger\nnumbers.map(lambda number: logger.info(number)).collect(masters=1)",
+    "%run script.py\n%run script.py",
 ]
+
+SCRIPT = """
+import jobrunner as jr
+
+if __name__ == "__main__":
+    print(jr.from_items([1]).map(lambda number: number + 1).collect(inline=True))
+"""
+
+FROZEN_TEST = """
+import datetime
+
+import freezegun
+import jobrunner as jr
+
+items = [{"day": datetime.date(2020, 1, day), "at": datetime.datetime(2020, 1, day)} for day in (1, 2, 2)]
+with freezegun.freeze_time("2020-01-02"):
+    for schema in (None, {"day": "date32", "at": "timestamp[us]"}):
+        is_today = (jr.col("day") == datetime.date.today()) & (jr.col("at") <= datetime.datetime.now())
+        counts = jr.from_items(items, schema=schema).filter(is_today).groupby("day").aggregate(n=jr.Count())
+        assert counts.collect(inline=True) == [{"day": datetime.date(2020, 1, 2), "n": 2}]
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -30,6 +67,7 @@ def outputs(tmp_path: Path) -> list[list[Any]]:
     """The outputs of each cell."""
     (tmp_path / "in.txt").write_text("<a> b <a>\n")
     (tmp_path / "bad.txt").write_text("b\nb <c>\n")
+    (tmp_path / "script.py").write_text(SCRIPT)
     book = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in CELLS])
     resources = {"metadata": {"path": str(tmp_path)}}
     NotebookClient(book, timeout=120, kernel_name="python3", allow_errors=True, resources=resources).execute()
@@ -38,9 +76,10 @@ def outputs(tmp_path: Path) -> list[list[Any]]:
 
 def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]], tmp_path: Path) -> None:
     """Cells must not show master logs, raw result fields or jobrunner's internal frames."""
-    good, bad = outputs
+    good, bad, printed, refused, rerun = outputs
     assert [output.output_type for output in good] == ["display_data", "execute_result"], good
     assert good[0].data["text/plain"].startswith("words committed: map 1/1, reduce ")
+    assert re.search(r'0:\d\d:\d\d elapsed, <a href="http://\S+/\?job=j-\w+#t=', good[0].data["text/html"])
     assert "<td>&lt;a&gt;</td><td>2.0</td>" in good[1].data["text/html"]
     assert good[1].data["text/plain"].endswith(f"committed, output='{tmp_path}/good')")
 
@@ -54,8 +93,19 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
         and "jobrunner/client/remote" not in text
     )
 
+    assert {output.name for output in printed} == {"stderr"}
+    shown = "".join(output.text for output in printed)
+    assert [shown.count(line) for line in ("printed 7", "logged 7", "warned 7")] == [1, 1, 1]
 
-@pytest.mark.extended
+    (error,) = refused
+    assert error.evalue.startswith("global 'logger' of __main__ cannot be sent")
+    assert "".join(output.text for output in rerun) == "[2]\n[2]\n"
+
+
+def test_dates_are_constants_while_time_is_frozen() -> None:
+    subprocess.run([sys.executable, "-c", FROZEN_TEST], check=True)
+
+
 def test_example_notebook_runs(tmp_path: Path) -> None:
     book = nbformat.read(ROOT / "examples/explore_sales.ipynb", as_version=4)
     cells = [cell for cell in book.cells if cell.cell_type == "code"]

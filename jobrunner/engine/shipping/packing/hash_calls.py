@@ -1,5 +1,6 @@
 """The search for calls of `hash()` in the code that a job's functions can reach."""
 
+import builtins
 import logging
 from typing import Any
 
@@ -44,7 +45,9 @@ class _HashCallSearch(JobSnapshot):
         super().visit(value)
 
     def _represent(self, value: Any) -> Any:
-        """Descend into a value, unless it is a large collection."""
+        """Descend into a value, unless it is a large collection, or the namespace that defines `hash`."""
+        if value is vars(builtins):
+            return None
         if isinstance(value, list | tuple | dict | set | frozenset) and len(value) > _ITEMS_MAX:
             return None
         return super()._represent(value)

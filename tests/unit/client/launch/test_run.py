@@ -329,7 +329,7 @@ def test_interrupt_leaves_job_on_running_cluster(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(JobHandle, "ended", interrupt)
-    monkeypatch.setattr(JobHandle, "watch", interrupt)
+    monkeypatch.setattr(JobHandle, "_poll_statuses", interrupt)
     message = launch(status=130, cluster="here")
     (job,) = masters.jobs
     assert f"still running: `jobrunner wait {job}" in message

@@ -1,0 +1,96 @@
+"""What a new user meets first: the display of a dataset, its inferred types, and the errors of first attempts."""
+
+import os
+import traceback
+from collections.abc import Callable
+from datetime import UTC, date, datetime
+from pathlib import Path
+from unittest import mock
+
+import pyarrow as pa
+import pytest
+
+import jobrunner as jr
+from jobrunner.data.formats.textual import csv_schema
+from jobrunner.dataset import local_execution
+from jobrunner.dataset.expressions.arguments import literal_value
+
+
+@pytest.fixture(params=["csv", "json"])
+def flights(request: pytest.FixtureRequest, tmp_path: Path) -> jr.Dataset:
+    path = tmp_path / "flights"
+    if request.param == "csv":
+        path.write_text("origin,delay\n" + "".join(f"EWR,{delay}\n" for delay in range(5_000)))
+        return jr.read_csv(path)
+    path.write_text("".join(f'{{"origin": "EWR", "delay": {delay}}}\n' for delay in range(5_000)))
+    return jr.read_json(path)
+
+
+@pytest.mark.parametrize(
+    ("query", "value", "reads_all"),
+    [
+        (lambda rows: rows.groupby("origin").aggregate(n=jr.Count()), 5_000, True),
+        (lambda rows: rows.sort("delay", descending=True), 4_999, True),
+        (lambda rows: rows.select(n=jr.Max("delay").over("origin")), 4_999, True),
+        (lambda rows: rows.limit(2_000).groupby("origin").aggregate(n=jr.Count()), 2_000, False),
+        (lambda rows: rows.union(rows), 3, False),
+    ],
+)
+def test_display_has_true_rows_or_none(
+    flights: jr.Dataset, query: Callable[[jr.Dataset], jr.Dataset], value: int, *, reads_all: bool
+) -> None:
+    cell = f"<td>{value}</td>"
+    html = query(flights)._repr_html_()
+    assert cell in html
+    assert html.startswith("<p>"), "the caption comes first"
+
+    with mock.patch.object(local_execution, "_DISPLAY_BYTES_MAX", 100):
+        html = query(flights)._repr_html_()
+    assert (cell not in html) == ("show()" in html) == reads_all
+
+
+def test_csv_is_sampled_again_only_if_it_or_its_options_change(tmp_path: Path) -> None:
+    path = tmp_path / "large.csv"
+    path.write_text("code\n" + "123456789\n" * 110_000)
+    with mock.patch.object(csv_schema, "_sample", wraps=csv_schema._sample) as sample:
+        assert jr.read_csv(path).schema == jr.read_csv(path).schema == pa.schema({"code": pa.int64()})
+    assert sample.call_count == 1
+    assert jr.read_csv(path, null_values=["123456789"]).schema != pa.schema({"code": pa.int64()})
+
+    before = path.stat()
+    path.write_text("code\n" + "abcdefghi\n" * 110_000)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert jr.read_csv(path).schema == pa.schema({"code": pa.string()})
+
+
+def test_traceback_of_inline_failure_ends_in_the_function() -> None:
+    def invert(number: int) -> float:
+        return 1 / number
+
+    with pytest.raises(jr.TaskError) as raised:
+        jr.from_items([1, 0]).map(invert).collect(inline=True)
+
+    *_, (frame, _) = traceback.walk_tb(raised.tb)
+    assert frame.f_locals == {"number": 0}
+    assert isinstance(raised.value.__cause__, ZeroDivisionError)
+
+
+def test_subclasses_of_dates_are_constants() -> None:
+    class Day(date):
+        pass
+
+    class Moment(datetime):
+        pass
+
+    constants = literal_value([Day(2027, 1, 3), Moment(2027, 1, 3, 4, tzinfo=UTC, fold=1)])
+    assert repr(constants) == repr([date(2027, 1, 3), datetime(2027, 1, 3, 4, tzinfo=UTC, fold=1)])
+
+
+@pytest.mark.parametrize(
+    ("name", "ours"),
+    [("from_pandas", "from_arrow"), ("from_numpy", "from_arrow"), ("Avg", "Mean"), ("top_k", "TopK"), ("Summ", "Sum")],
+)
+def test_unknown_name_suggests_ours(name: str, ours: str) -> None:
+    with pytest.raises(AttributeError, match=f"; .*{ours}") as raised:
+        getattr(jr, name)
+    assert "Polars" not in str(raised.value)
