@@ -8,6 +8,7 @@ theme:
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default }
     - { media: "(prefers-color-scheme: dark)", scheme: slate }
+extra_css: [_style.css]
 hooks: [docs/_site.py]
 exclude_docs: |
   _failover.py
@@ -19,7 +20,7 @@ validation:
   anchors: warn
   unrecognized_links: warn
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight: { pygments_lang_class: true }
   - pymdownx.superfences: # The theme draws the diagrams in the browser, and loads Mermaid from unpkg.com for that.
       custom_fences:
         - name: mermaid
@@ -50,6 +51,8 @@ plugins:
 nav:
   - Home: index.md
   - tutorial.md
+  - dataframes.md
+  - notebooks.md
   - pipeline.md
   - project.md
   - tested.md
@@ -80,7 +83,6 @@ nav:
       - recipes/debugging.md
       - recipes/airflow.md
       - recipes/dagster.md
-      - dataframes.md
   - Concepts:
       - concepts/how-a-job-runs.md
       - concepts/exactly-once.md

@@ -28,6 +28,8 @@ OUTSIDE_PAGES = {
     ROOT / "tests/README.md": "tests.md",
     ROOT / "benchmarks/README.md": "benchmarks.md",
 }
+# Source files would outrank the guides in a search.
+NOT_SEARCHED = "---\nsearch: {exclude: true}\n---\n"
 CODE_OR_LINK = re.compile(
     r"^```.*?^```|`[^`\n]*`|\]\((?P<target>[^)#:\s]+)(?P<anchor>#[^)]*)?\)", re.DOTALL | re.MULTILINE
 )
@@ -55,7 +57,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     for file in own:
         file.content_string = pages.pop(file.src_uri)
     for path, content in pages.items():
-        files.append(File.generated(config, path, content=content))
+        header = NOT_SEARCHED if path.startswith("source/") else ""
+        files.append(File.generated(config, path, content=header + content))
     listed = set(re.findall(r"'([^']+\.md)'", repr(config.nav)))
     if unlisted := [file.src_uri for file in own if file.src_uri not in listed]:
         config.nav.append({"More": unlisted})
