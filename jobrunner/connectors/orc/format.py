@@ -56,7 +56,6 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
     uncertain_times: Literal["fail", "read"] = "fail"
 
-    # These bytes precede a file's last byte. If they also occur earlier, several files were concatenated.
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
 
@@ -74,6 +73,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
 class OrcSource(ColumnarSource, NeedsExtra):
     format: Orc
     magic = b"ORC"
+    # These bytes precede a file's last byte. If they also occur earlier, several files were concatenated.
     concatenation_marker = b"\x82\xf4\x03\x03ORC"
     required_extra = Extra("orc", ("pyorc",))
 
