@@ -226,7 +226,7 @@ _UNCHECKED = Option(OptionType(lambda name, value: value))  # Left to `Job` or `
 
 
 class LoadOptions(TypedDict, total=False):
-    """What a write of new rows accepts."""
+    """The options of a write that adds only new rows to a table, as an incremental load does."""
 
     per_run: Annotated[
         bool, Option(_FLAG, "Allow steps, such as a grouping, that see only the new rows of each run.", False)

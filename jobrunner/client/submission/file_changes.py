@@ -1,4 +1,7 @@
-"""Comparison of listed files with a table's record: each file is already loaded, changed input, or new.
+"""Classifies the input files of an incremental load as already loaded, changed, or new.
+
+Each file is compared with the *record*, the output table's list of the files that it has loaded. For example, after
+logrotate has turned `access.log.1` into `access.log.2.gz`, the latter must count as already loaded.
 
 A file that is unchanged at its recorded path is loaded, and is not opened. For the others, the first rule that applies
 decides:

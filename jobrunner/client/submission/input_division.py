@@ -1,4 +1,4 @@
-"""Listing a job's input, and dividing it into splits."""
+"""Lists a job's input files, and divides them into splits: the pieces of input that map tasks read."""
 
 from collections.abc import Callable
 from functools import partial

@@ -1,4 +1,7 @@
-"""The digests that distinguish a repeat of a job from another job with the same `job_id`."""
+"""Computes the digests that tell whether a run with a known `job_id` is the same job as before.
+
+Repeating a job is harmless, as when a scheduler retries it. Reusing its id for a different job is an error.
+"""
 
 import hashlib
 

@@ -1,4 +1,7 @@
-"""Pre-run cleanup: delete what killed runs and ended jobs have staged, and warn about leftovers that may be needed."""
+"""Deletes the temporary output files that killed or ended jobs have left behind, before a new run starts.
+
+Files that may still be needed are kept, with a warning.
+"""
 
 import logging
 import shlex

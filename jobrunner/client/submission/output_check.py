@@ -1,4 +1,8 @@
-"""The checks that a job may write its output, and that its workers see the same one."""
+"""Checks that a job is allowed to write to its output location.
+
+The submitter also writes a marker file there, the *sentinel*. A worker that cannot find it does not share that storage
+with the submitter, although the path is the same.
+"""
 
 import contextlib
 from collections.abc import Iterator

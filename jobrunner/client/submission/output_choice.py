@@ -1,4 +1,7 @@
-"""The committer of a job's output, and the rules of loads, which depend on that output."""
+"""Chooses the committer that will publish a job's output, such as that of a directory or of a Delta table.
+
+The options of incremental loads are validated here too, because not every kind of output supports them.
+"""
 
 import msgspec
 

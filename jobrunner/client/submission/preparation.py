@@ -1,4 +1,4 @@
-"""`prepare`: the steps from a request to a plan that the masters accept. Each step uses earlier results.
+"""Turns a `JobRequest` into a plan that can be submitted to the masters. `prepare` runs these steps in order:
 
     JobRequest ─► OutputTarget ─► InputDivision ─► ShippedCode ─► JobPlan ─► BuiltJob
 

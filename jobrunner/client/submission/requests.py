@@ -1,4 +1,4 @@
-"""From a job and the options of a run to a valid `JobRequest`, before any input is read."""
+"""Validates a job and the options of its run, and combines them in a `JobRequest`. No input is read yet."""
 
 import getpass
 import os

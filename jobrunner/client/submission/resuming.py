@@ -1,4 +1,8 @@
-"""The options `resume` and `checkpoint`."""
+"""Applies the options `resume` and `checkpoint` to a submission.
+
+They determine where the job saves the output of its finished tasks, and whether it reuses that of an earlier run.
+`engine/resume` decides which tasks can be reused.
+"""
 
 import os
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The number of a run's reducers, their key ranges and their memory."""
+"""Chooses how many reduce tasks a run has, which range of keys each one gets, and how much memory it needs."""
 
 from collections.abc import Callable
 from functools import cache

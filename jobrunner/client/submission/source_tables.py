@@ -1,4 +1,4 @@
-"""The choice of the rows that incremental sources read from Delta and Iceberg tables."""
+"""Determines which rows of a Delta or Iceberg source are new since the last incremental load."""
 
 import os
 from collections.abc import Iterable, Mapping

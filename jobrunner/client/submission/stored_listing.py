@@ -1,4 +1,7 @@
-"""Moving a long list of input files and splits from the plan to large blobs. See `planner.plan.StoredListing`."""
+"""Stores a long list of input files and splits in separate blobs, so that the job's plan stays small.
+
+The plan then refers to them with a `planner.plan.StoredListing`.
+"""
 
 from collections.abc import Iterable
 

@@ -324,7 +324,7 @@ def _local_address() -> str:
 
 
 class RayDisconnected(Exception):
-    """The program has called `ray.shutdown()`."""
+    """The connection to Ray is gone, because the user's program has called `ray.shutdown()`."""
 
 
 @contextmanager

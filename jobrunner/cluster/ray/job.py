@@ -94,7 +94,11 @@ class _ScalerInProcess:
 
 
 class _ScalerInChild:
-    """A scaler driven by a child process, which prints the planned slots or an error and stops at a newline or EOF."""
+    """Runs the scaler in a child process, because this process is connected to a different Ray cluster.
+
+    The child prints the number of slots to plan for, or an error. It stops when it reads a newline or the end of its
+    standard input.
+    """
 
     def __init__(self, cluster: ClusterDir, address: str) -> None:
         self._child = subprocess.Popen(

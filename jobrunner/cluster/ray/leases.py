@@ -1,10 +1,12 @@
-"""The policy for returning slots to those who wait for them: other tenants of Ray, and jobs with other requests.
+"""Decides when this cluster gives slots back to Ray, so that others who wait for resources get a fair share.
 
-    a claim waits ─► its turn: slots go back as their tasks end ─► it is served, or time is up ─► we ask again
+A *claim* is a pending request for resources. It comes from another program on the same Ray cluster, or from one of our
+own jobs that needs slots of another size. For example, if we hold all eight CPUs and another program queues many tasks,
+we give back four. A claimant that has nothing gets at least enough for one request.
 
-A claimant gets its share of our slots, and at least enough for one request if it has nothing. During its turn our
-pending reservations are withdrawn, because Ray does not serve requests in the order of their arrival.
-This module does no I/O.
+The slots are returned as their tasks end, during a period called the claimant's *turn*. Meanwhile our own pending
+reservations are withdrawn, because Ray does not serve requests in the order of their arrival. The turn ends when the
+claim is served or its time is up, and we then ask for slots again. This module does no I/O.
 """
 
 import math
@@ -20,7 +22,7 @@ from jobrunner.support.backoff import Backoff
 # Ray updates its list of pending requests this often.
 _CHECK_INTERVAL_S = 1.0
 
-# A turn outlasts its claims by this long, since a tenant's requests often follow each other.
+# After the last claim is served, wait this long before asking for slots again. The claimant often has more requests.
 _LINGER_S = 2.0
 
 # How long a turn lasts once the slots have gone back. It grows while a claimant never stops asking, because every slot
@@ -68,7 +70,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class _ReturnPlan:
-    """A choice of slots whose return lets claims be served."""
+    """Chooses the slots to give back, so that the claims' requests fit on Ray's nodes."""
 
     def __init__(self, claims: Sequence[Claim], holdings: Sequence[Holding], nodes: Mapping[str, RayNode]) -> None:
         self.returned: list[Holding] = []  # One entry for each slot.
@@ -157,7 +159,7 @@ class _Turn(msgspec.Struct):
 
 
 class SlotLeases:
-    """Decides when it is a claimant's turn, and which slots go back then."""
+    """Starts and ends the periods in which slots are given back, and tracks how many each worker may keep."""
 
     def __init__(self) -> None:
         self._turn: _Turn | None = None

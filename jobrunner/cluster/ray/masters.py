@@ -1,4 +1,4 @@
-"""The masters of a long-running cluster: their nodes, their first start and their replacement.
+"""Places the masters of a long-running cluster on Ray's nodes, starts them, and replaces those that are lost.
 
 A master's log is on one node's disk, so a master never moves. A new member with the same id joins on another node, and
 then the old one is removed. That needs a quorum, which is why it must happen before a draining node's deadline.

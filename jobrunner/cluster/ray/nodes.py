@@ -1,4 +1,4 @@
-"""Ray's nodes and the requests that wait for them, as plain values. Resources have Ray's names and units."""
+"""Describes Ray's nodes and its pending resource requests as plain values, with Ray's resource names and units."""
 
 from collections.abc import Mapping, Sequence
 
@@ -38,7 +38,7 @@ class LabelConstraint(msgspec.Struct, frozen=True):
 
 
 class RayBundle(msgspec.Struct, frozen=True):
-    """What one task or actor needs of its node."""
+    """The resources and labels that a node must have to run one Ray task or actor."""
 
     resources: Resources
     selector: frozenset[LabelConstraint] = frozenset()

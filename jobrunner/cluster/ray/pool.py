@@ -82,7 +82,7 @@ class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ResourceGrant(msgspec.Struct, frozen=True):
-    """What Ray has assigned to a reservation."""
+    """The node and the resources that Ray has assigned to a reservation."""
 
     node: str
     gpus: tuple[str, ...] = ()
@@ -116,7 +116,7 @@ class PoolWorker(msgspec.Struct, eq=False):
 
 
 class _Wait(msgspec.Struct):
-    """The time for which the masters have asked for a kind of slot of which there is none."""
+    """Tracks how long the masters have been asking for a kind of slot that the pool does not have."""
 
     asked_at: float  # The latest request.
     waited_s: float = 0.0

@@ -1,4 +1,8 @@
-"""Finding out whether an earlier window has left the rows partitioned and sorted as a later one needs them."""
+"""Decides whether a window function can reuse the shuffle and the sort of an earlier one.
+
+For example, two windows with `over("user", order_by="time")` need the rows partitioned by user and sorted by time only
+once, as long as no step between them changes those columns or moves the rows.
+"""
 
 from collections.abc import Mapping
 from enum import Enum, auto

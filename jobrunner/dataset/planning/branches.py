@@ -68,7 +68,11 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):
-    """An open stage. With `shuffle`, it reduces all `parents`. Otherwise it reads `source` or its only parent."""
+    """A stage under construction, to which operators can still be appended.
+
+    If `shuffle` is set, it becomes a reduce stage that reads the output of all `parents`. Otherwise it becomes a map
+    stage that reads either `source` or its only parent.
+    """
 
     source: Input | None = None
     read: ReadNode | None = None  # The plan node that reads `source`.

@@ -1,4 +1,7 @@
-"""The metadata of a result's columns, such as class labels. Metadata is kept unless the values change."""
+"""Determines which Arrow field metadata, such as class labels, the columns of a result inherit from the input.
+
+A column keeps its metadata unless a step changes its values.
+"""
 
 import logging
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,13 @@
-"""Compilation of a plan to the stage graph of a job. A node runs on Arrow batches if possible, else on records.
+"""Compiles a dataset's logical plan to the stage graph of a job.
 
-A node becomes *branches*: stages whose outputs, in order, are its records, and which accept operators until they are
-*closed*. A *table* is branches with a schema, whose sort may be *pending*: postponed until the order is needed.
+The compiler visits the plan's nodes from the sources to the output. It appends each node's operators to the stages that
+are still under construction, called *branches* (see `branches.py`). A shuffle *closes* those stages and starts a new
+one. For example, `read_csv().filter().groupby().aggregate()` gives two stages:
+
+    read, filter, partial aggregate ──shuffle──► final aggregate
+
+If a node's input has a schema, `on_tables.py` chooses operators on Arrow batches, and calls the branches a *table*.
+Otherwise `on_records.py` chooses operators on Python values.
 """
 
 from __future__ import annotations

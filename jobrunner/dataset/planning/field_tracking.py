@@ -1,8 +1,9 @@
-"""Choosing where tasks *note* (save) the field names of records without a schema. See `dataset/fields.py`.
+"""Decides where tasks must record the field names of records that have no schema. See `dataset/fields.py`.
 
-A field exists even if a filter drops every record that has it. So if a later operation needs to know a field, the names
-are noted before each operation that may drop records, and `FieldStep`s describe how later operations change them.
-A *branch* is a stage that is still being built, to which the planner appends operators.
+A field exists even if a filter drops every record that has it. In `filter(is_late).select("gate")`, the name "gate" is
+not a typo just because only punctual flights have that field. So if a later operation refers to a field, tasks record
+the names that they see before each operation that may drop records. A `FieldStep` then describes how each later
+operation adds, renames or removes fields.
 """
 
 from collections.abc import Callable, Set

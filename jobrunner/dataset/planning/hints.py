@@ -1,4 +1,4 @@
-"""Tracing filters back to the sources, which use them as *hints* to skip files, row groups or rows.
+"""Traces filter conditions back to the sources, which use them as *hints* to skip files, row groups or rows.
 
 A hint never replaces its filter, so a source may ignore it. Filters are traced up to three times:
 

@@ -55,7 +55,7 @@ class _FilteredColumn(NamedTuple):
 
 
 class _FilterPlace(NamedTuple):
-    """An input of a node, at which a filter can test `columns`."""
+    """A position in the plan where a key filter could be inserted. There, the join keys are named `columns`."""
 
     consumer: Node
     position: int

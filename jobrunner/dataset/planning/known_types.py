@@ -1,4 +1,8 @@
-"""Choosing the operators of `records/known_types.py`, where rows with known types meet rows without."""
+"""Preserves the types of columns where rows that have a schema are combined with records that have none.
+
+For example, a union of Parquet rows and JSON records runs on Python values, in which a float32 looks like any other
+float. This module inserts the operators of `records/known_types.py`, which keep that information.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
@@ -28,7 +32,10 @@ _INFERRED_TYPES = ("null", "bool", "int64", "double", "string", "binary", "date3
 
 
 class TypeKeeper:
-    """Extends the inputs of the nodes that run on Python values. It must see the nodes in topological order."""
+    """Appends type-preserving operators to the inputs of the nodes that run on Python values.
+
+    It must see the nodes in topological order.
+    """
 
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan

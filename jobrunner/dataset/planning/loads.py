@@ -1,8 +1,11 @@
-"""The rule that a load gives the same table however its input is divided among runs, or is refused.
+"""Refuses an incremental load whose result would depend on how its input is divided among runs.
 
-New rows come from an incremental source, or from a `skip_existing` that reads the job's own output.
-Each node that new rows reach gets a `_NewRows`, which says what its results over all runs have in common with those of
-a single run. A step is accepted only if `_after` has a rule for the role that new rows play in it.
+For example, a filter gives the same table whether Monday's and Tuesday's files are loaded together or separately. A
+count for each customer does not, because each run would count only its own rows.
+
+The check follows the *new rows* through the plan. These come from an incremental source, or from a `skip_existing` that
+reads the job's own output. For each node that they reach, a `_NewRows` records what is known about them, such as
+whether a later run may produce a row again. A step is accepted only if `_after` has a rule that shows it to be safe.
 """
 
 from collections.abc import Callable, Iterable, Sequence, Set
@@ -45,7 +48,11 @@ _Copies = frozenset[str]  # The columns that hold one value unchanged.
 
 
 class _MergeCondition(msgspec.Struct, frozen=True):
-    """What a merge must compare, so that a step's rows from several runs give the same table as those from one."""
+    """A requirement on the keys of the final merge, without which `node` is not safe in an incremental load.
+
+    For example, `distinct("id")` sees only the rows of one run. It is safe if the rows are merged on "id", because the
+    merge then removes the duplicates between runs.
+    """
 
     node: Node
     columns: tuple[_Copies, ...]

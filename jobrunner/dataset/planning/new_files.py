@@ -1,4 +1,4 @@
-"""The operations that are allowed on incremental sources, and the conditions that select their new files.
+"""Checks the operations on incremental sources, and finds the filter conditions that select their new files.
 
 An incremental job must read exactly the files that it marks as loaded. So files that filters rule out are dropped
 before the plan is compiled, by rules that depend neither on the optimizer nor on the columns of those files.

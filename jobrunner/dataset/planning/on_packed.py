@@ -1,6 +1,7 @@
-"""The stages of sort, distinct, join and windows for records, which the table operators carry as packed columns.
+"""Plans sort, distinct, join and window functions for records that have no schema.
 
-See `records/transport.py`. The order of the results is the same as for rows with a schema.
+The records are first *packed* into Arrow batches, beside their encoded keys. The operators for rows with a schema can
+then process them, and give them the same order. See `records/transport.py`.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""The stages of operations on Python values.
+"""Plans the stages of operations whose input has no schema, and which therefore run on Python values.
 
 A hash shuffle orders its output by reducer, which depends on the size of the cluster. Wherever a later operation can
 observe that order, as `limit` does, the shuffle partitions by range instead, so its output is in key order.

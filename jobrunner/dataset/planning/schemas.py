@@ -1,4 +1,7 @@
-"""The schema of each node of a plan, where it can be known without running anything."""
+"""Infers the schema of each node of a plan without running it, and rejects wrong column names and types.
+
+Some nodes have no schema, such as a `map` without `schema=`.
+"""
 
 from __future__ import annotations
 

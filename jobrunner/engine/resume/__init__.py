@@ -1,4 +1,4 @@
-"""Finished work: the output of finished tasks, kept so that a later attempt can copy it instead of running.
+"""Keeps the output of finished tasks, called *finished work*, so that later attempts need not compute it again.
 
     attempt finishes ──► its files and a record ──► a store: this disk, another worker's, or the checkpoint
     --resume: records + fingerprints ──► `matching` ──► the plan names a record for each reusable task

@@ -55,7 +55,10 @@ class RunRecord(JournalRecord, frozen=True):
 
 
 class BadRecordsFailure(JournalRecord, frozen=True):
-    """A task has failed its run because of bad records. Unlike the run's totals, no FinishedTask shows that."""
+    """Records that a run has failed because one task found too many bad records.
+
+    That task has no `FinishedTask`, so the counts of the finished tasks would not reveal the failure.
+    """
 
     run: str
 

@@ -1,4 +1,4 @@
-"""The limits on finished work in a local directory: its age, its size, and the free space of its disk.
+"""Deletes saved task output from a local directory if it is too old or too large, or if the disk is nearly full.
 
 A file with a second hard link belongs to a running job and takes no extra space, so deleting it would free none.
 """

@@ -67,7 +67,10 @@ class SideFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Requirements(msgspec.Struct, frozen=True):
-    """Python dependencies as a file for uv. `packages` holds the files that the text references."""
+    """A job's Python dependencies, as the text of a file that uv can install from.
+
+    `packages` holds the local files, such as wheels, that the text refers to.
+    """
 
     text: str
     packages: list[SideFile] = []

@@ -1,4 +1,4 @@
-"""The distributions that this process can import, found from the names of their metadata directories.
+"""Finds the installed distributions and their versions, from the names of their metadata directories.
 
 `importlib.metadata.packages_distributions` would add up to a second to every submission.
 """

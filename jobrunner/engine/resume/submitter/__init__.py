@@ -1,4 +1,4 @@
-"""The submitter's side of finished work.
+"""Decides, when a job is submitted, which finished tasks of an earlier run it can reuse.
 
 resumption           puts fingerprints and reusable tasks into the plan
 stage_fingerprint    hashes the code and values that each stage uses, with `file_digests` and `named_files`

@@ -1,4 +1,7 @@
-"""The versions of the files in `Job.depends_on`, which are part of the fingerprint of every stage."""
+"""Hashes the versions of the files in `Job.depends_on`.
+
+The result is part of every stage's fingerprint, so no finished task is reused after one of these files has changed.
+"""
 
 import glob
 import os

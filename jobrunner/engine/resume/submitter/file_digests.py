@@ -24,7 +24,11 @@ _IMPORT = re.compile(rb"\n[ \t]*(?:import|from) +([A-Za-z_]\w*)(?=[.,;]| +(?:imp
 
 
 class PackageDigest(msgspec.Struct, frozen=True):
-    """`digest` is "" if the package is compared by version only. `imports` are the dependencies of a small package."""
+    """Identifies the content of an installed package.
+
+    `digest` is "" if the package is compared only by its version. For a small package, `imports` lists the packages
+    that it imports.
+    """
 
     digest: str = ""
     imports: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""The submitter's side of finished work: fingerprints for every run, and the search for reusable tasks with `resume`.
+"""Adds fingerprints to the plan of every run, and with `resume`, finds the finished tasks that it can reuse.
 
     stores ─► the last lineage of this user and output ─► its task counts, key ranges and splits ─► plan ─► match
 

@@ -79,7 +79,7 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
 
 
 class JobFingerprinter:
-    """A source of fingerprints for the stages of one job, given its snapshot and its code bundle."""
+    """Computes the fingerprints of a job's stages, from its captured globals and its code bundle."""
 
     def __init__(self, snapshot: JobSnapshot, bundle: Bundle) -> None:
         self.snapshot = snapshot

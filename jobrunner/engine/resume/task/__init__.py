@@ -1,1 +1,5 @@
-"""An attempt's side of finished work: the files and variables that it reads, and map output in a checkpoint."""
+"""The support for `resume` that runs inside tasks.
+
+These modules record the files and environment variables that a task reads, so that its output is not reused after they
+have changed. They also read map output from a checkpoint.
+"""

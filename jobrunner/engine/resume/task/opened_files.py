@@ -149,7 +149,7 @@ class _OpenedFile(msgspec.Struct):
 
 
 class ReadObserver:
-    """The reads of one process. A forked process continues with a copy."""
+    """Records the files that one process reads. A forked process inherits what has been recorded so far."""
 
     def __init__(self) -> None:
         self.activity = 0  # It grows with each use of a file or program, and with each new variable.

@@ -1,4 +1,4 @@
-"""The files of Ray's runtime environment, as finished work sees them.
+"""Keeps `resume` from reusing a task that has read an outdated file of Ray's runtime environment.
 
 Ray unpacks each version of a package under a new path, and keeps the old versions in its cache. A file that a finished
 task has read may therefore be unchanged, although a new task would read another one.

@@ -1,4 +1,7 @@
-"""The environment variables that the user's own code looks up. Python raises no audit event for them."""
+"""Records which environment variables the user's code reads, so that `resume` notices a changed value.
+
+Python raises no audit event for these lookups, so they need a hook of their own.
+"""
 
 import os
 import sys

@@ -8,8 +8,8 @@ Reuse is safe if the functions are stateless: they assign only to local variable
 Anything else, such as a list, a user-defined class or another library, is treated as state. A false positive costs only
 one fork per task, which `Job(reuse_processes=True)` avoids.
 
-A function with `timeout=` has small tasks, which must be cheap. Only the user's own state counts for it: the caches of
-installed libraries are what makes a process warm.
+A function with `timeout=` runs in many small tasks, for which a new process each time would be too slow. For such a
+function, only the user's own state prevents reuse. The caches of installed libraries do not.
 """
 
 import builtins

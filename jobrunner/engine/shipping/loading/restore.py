@@ -44,7 +44,11 @@ class SavedModule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SavedClass(msgspec.Struct, frozen=True, array_like=True):
-    """A class of the job. It is rebuilt from pickles unless the import defines one with the same shape at `place`."""
+    """A class that the job defines, as the submitter has saved it.
+
+    A worker uses the class that its own import defines at `place`, if that has the same name, bases and fields.
+    Otherwise it rebuilds the class from pickles.
+    """
 
     name: str
     place: Place | None

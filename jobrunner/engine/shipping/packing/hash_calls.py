@@ -1,4 +1,7 @@
-"""The search for calls of `hash()` in the code that a job's functions can reach."""
+"""Detects whether a job's functions call `hash()`.
+
+Python randomizes the hashes of strings for each interpreter, so tasks may get other values than the submitter.
+"""
 
 import builtins
 import logging

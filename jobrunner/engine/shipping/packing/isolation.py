@@ -70,7 +70,7 @@ class _CacheState(msgspec.Struct, frozen=True):
 
 
 class Isolation(Fingerprinter):
-    """The state that the functions in `snapshot` can reach, as it is before the first task."""
+    """Records the state that a job's functions can reach, and checks that inline tasks leave it unchanged."""
 
     def __init__(self, snapshot: JobSnapshot) -> None:
         super().__init__()

@@ -117,7 +117,9 @@ class ReachedValue(msgspec.Struct, eq=False):
 
 
 class JobSnapshot(Fingerprinter):
-    """Everything currently reachable from `roots`. `defining_module` defined the job, and workers import it first.
+    """The globals, classes and modules that a job's functions can reach, with their current values.
+
+    The search starts at `roots`. `defining_module` has defined the job, and workers import it first.
 
     `modules` and `classes` hold the job's reachable modules and classes, and `codes` the code objects of its functions.
     """
