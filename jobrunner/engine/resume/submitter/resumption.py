@@ -41,7 +41,7 @@ from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.resume.records import JOURNAL, RunRecord, digest, encode_records, run_of
 from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
-from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
+from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter, function_ids
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.protocol.client import one_to_one_group
@@ -330,7 +330,7 @@ class JobCodeFingerprints:
         self.job = job
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         formats: dict[int | str, object] = snapshot.roots.formats
-        functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
+        functions = function_ids(function for stage in job.stages for _, function in stage.functions.by_role())
         named_formats = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
 
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}

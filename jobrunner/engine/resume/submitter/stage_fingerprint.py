@@ -16,7 +16,7 @@ import re
 import sys
 import typing
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from functools import lru_cache
 from pathlib import PurePath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
@@ -91,8 +91,8 @@ class JobFingerprinter:
         }
         self._packages: dict[str, PackageDigest] = {}
 
-    def of(self, functions: dict[str, Any], others: Iterable[Any] = ()) -> CodeFingerprint:
-        """Fingerprint functions by their role, such as "map function". `others` are the functions of other stages."""
+    def of(self, functions: dict[str, Any], others: Set[int] = frozenset()) -> CodeFingerprint:
+        """Fingerprint functions by their role, such as "map function". `others` are the `function_ids` of the job."""
         try:
             return _StageSnapshot(self, functions, others).result()
         except Exception as error:
@@ -237,7 +237,7 @@ def _called_name(node: ast.expr) -> str:
     return str(getattr(node, "attr", None) or getattr(node, "id", ""))
 
 
-def _function_ids(functions: Iterable[Any]) -> set[int]:
+def function_ids(functions: Iterable[Any]) -> set[int]:
     """Return the ids of the user's functions that these stage functions call. A dataset fuses several into one."""
     called_functions = (called for function in functions for called in user_functions(function))
     return {id(function.__func__ if isinstance(function, MethodType) else function) for function in called_functions}
@@ -290,7 +290,7 @@ def _package_of(value: object) -> str:
 class _StageSnapshot(JobSnapshot):
     """The part of a job's snapshot that some of its functions reach."""
 
-    def __init__(self, job: JobFingerprinter, functions: dict[str, Any], others: Iterable[Any]) -> None:
+    def __init__(self, job: JobFingerprinter, functions: dict[str, Any], others: Set[int]) -> None:
         self._job = job
         self._packages: set[str] = set()  # Top-level names of the modules reached that do not ship with the job.
         self._imported: set[str] = set()
@@ -299,7 +299,7 @@ class _StageSnapshot(JobSnapshot):
         self._reuse_blockers: list[str] = []
         self._texts: set[str] = set()  # The strings reached, which may name data files.
         # A class often has both the map and the reduce function as methods.
-        self._other_stage_functions = _function_ids(others) - _function_ids(functions.values())
+        self._other_stage_functions = others - function_ids(functions.values())
         self._skipped_methods: list[tuple[Any, Place]] = []
         super().__init__(None, job.snapshot.defining_module)
         self._is_job_module_by_name |= job.snapshot._is_job_module_by_name
