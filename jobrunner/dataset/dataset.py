@@ -859,8 +859,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """Return a dataset that keeps each record with the probability `fraction`, from 0 to 1.
 
         The choice depends only on `seed` and on the record's position in the dataset, not on the number of tasks. To
-        find those positions, the job stores the records before it samples them. Each run of an incremental load
-        picks other positions.
+        find those positions, the job reads a plain scan of files twice, and stores any other records before it samples
+        them. Each run of an incremental load picks other positions.
 
         Raises:
             SpecError: `fraction` is out of range, or `seed` is not a non-negative integer.

@@ -15,7 +15,7 @@ from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.planner.build import logged_bytes_max
 from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.planner.splits import InputDivision, plan_splits
+from jobrunner.engine.planner.splits import InputDivision, plan_splits, with_shared_splits
 from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.protocol.run_options import check_utf8
@@ -41,7 +41,10 @@ def divide_input(
         tasks_max=settings.limits.tasks_max,
     )
     files = _list_input(request, settings, split_request, spools)
-    division = plan_splits(files, split_request, StoredFiles())
+    owners = request.graph.split_owners()
+    division = plan_splits([file for file in files if file.source not in owners], split_request, StoredFiles())
+    if owners:
+        division = with_shared_splits(division, owners)
     if request.limit:
         return trial_division(request, division)
     return division

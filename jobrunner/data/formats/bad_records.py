@@ -65,6 +65,7 @@ class BadRecords:
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
         self.plan = plan
         self.store: Callable[[list[dict[str, str]]], None] = lambda rows: None
+        self.is_repeated_read = False  # Another task reads the same input, and reports its records.
         self._quiet = quiet
         self.counters: dict[str, int] = {}
         self.by_file: dict[str, int] = {}  # The number of bad records, by file URL.
@@ -78,6 +79,9 @@ class BadRecords:
 
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
         """Add a record that cannot be parsed. Raises Fatal if there are too many bad records."""
+        if self.is_repeated_read:
+            return
+
         add_counts(self.counters, {UNREADABLE: 1})
         self._count(position, reason)
         if self.plan.bad_records == "keep":

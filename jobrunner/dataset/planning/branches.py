@@ -78,6 +78,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     read: ReadNode | None = None  # The plan node that reads `source`.
     scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Selects columns of a source with a schema.
     text_columns: tuple[str, ...] = ()  # The string columns of a columnar source.
+    shares_splits_with: str = ""  # See `Source`.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
     operators: tuple[Operator, ...] = ()
@@ -265,6 +266,7 @@ class Stages:
                 on_error=branch.read.source.on_error,
                 is_for_checks=branch.read.is_for_checks,
                 origin=branch.read.origin,
+                shares_splits_with=branch.shares_splits_with,
                 broadcasts=broadcasts,
                 label=label,
             )
@@ -316,9 +318,7 @@ class Stages:
         return self._stored(branch, store=Store(), load=Load())
 
     def _stored(self, branch: Branch, *, store: Operator, load: Operator) -> Branch:
-        operator_types = [type(operator) for operator in branch.operators if not isinstance(operator, ReceiveFields)]
-        only_loads = branch.shuffle is None and operator_types == [type(load)]
-        if only_loads and not branch.broadcasts:
+        if _only_loads(branch, load):
             return branch
         load_branch = Branch(parents=(self.close(branch.ending_with(store)),), operators=(load,))
         # Field names are not sent along with batches, so keep the steps that track them.
@@ -374,31 +374,55 @@ class Stages:
         if tasks == 1:
             parents = self.close_all(branches, StoreBatches())
         else:
-            numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position), call=None)
+            numbered = self.numbered(branches, lambda _, edge, position: EvenRanges(edge, position), call=None)
             parents = tuple(map(self.close, numbered))
         return Branch(parents=parents, shuffle=ShuffleOptions(tasks=tasks, keeps_order=True)).then(LoadBatches())
 
     def numbered(
         self,
         branches: Sequence[Branch],
-        make_operator: Callable[[Branch, tuple[int, ...], int], Operator],
+        make_operator: Callable[[Branch, int, int], Operator],
         call: CallSite | None,
+        *,
+        rescan: Callable[[Branch], Branch | None] = lambda branch: None,
     ) -> list[Branch]:
-        """Broadcast each task's row count, so `make_operator(branch, count_edges, branch_index)` can number rows."""
-        from jobrunner.dataset.tables.exchange import CountRecords, CountRows
+        """Broadcast each task's row count, so `make_operator(branch, counts_edge, branch_index)` can number rows.
 
-        stored_branches = list(map(self.stored, branches))
-        count_stages = []
-        for branch in stored_branches:
-            count_operator: Operator = CountRecords()
-            if branch.gives_batches:
-                count_operator = CountRows()
-            count_stages.append(self.close(branch.then(count_operator, call)))
+        A branch is stored, unless `rescan` returns another one that reads as many rows from each of its splits.
+        """
+        from jobrunner.dataset.tables import exchange
+
+        rescans = list(map(rescan, branches))
+        uses_headers = not any(rescans) and all(
+            branch.gives_batches and not _only_loads(branch, exchange.LoadBatches()) for branch in branches
+        )
+        count_stages = list[str]()
+        counted = []
+        for branch, repeated in zip(branches, rescans, strict=True):
+            count = exchange.CountRows() if branch.gives_batches else exchange.CountRecords()
+            if uses_headers:
+                counted.append(self._stored(branch, store=exchange.StoreAndCount(), load=exchange.LoadBatches()))
+                count_stages += counted[-1].parents
+            elif repeated is None:
+                counted.append(self.stored(branch))
+                count_stages.append(self.close(counted[-1].then(count, call)))
+            else:
+                count_stages.append(self.close(repeated.then(count, call and replace(call, step="count"))))
+                counted.append(replace(branch, shares_splits_with=count_stages[-1]))
+
+        gathering = Branch(parents=tuple(count_stages), shuffle=ShuffleOptions(tasks=1, reads_headers=uses_headers))
+        counts = self.close(gathering.then(exchange.GatherCounts(), call and replace(call, step="offsets")))
+
         numbered = []
-        for position, branch in enumerate(stored_branches):
-            receiver, edges = self.with_broadcasts(branch, count_stages)
-            numbered.append(receiver.then(make_operator(branch, edges, position), call))
+        for position, branch in enumerate(counted):
+            receiver, (edge,) = self.with_broadcasts(branch, [counts])
+            numbered.append(receiver.then(make_operator(branch, edge, position), call))
         return numbered
+
+
+def _only_loads(branch: Branch, load: Operator) -> bool:
+    operator_types = [type(operator) for operator in branch.operators if not isinstance(operator, ReceiveFields)]
+    return branch.shuffle is None and operator_types == [type(load)] and not branch.broadcasts
 
 
 def _split_carriers(branches: Sequence[Branch]) -> tuple[Operator, Operator]:

@@ -15,8 +15,11 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
+from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
 from jobrunner.data.formats.lazy_imports import arrow_types
 from jobrunner.data.formats.options import with_hints
+from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.arguments import parse_type
@@ -46,6 +49,7 @@ from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.known_types import FilterMarkedRows
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
+from jobrunner.protocol.run_options import parse_urls
 
 Branches = Sequence[Branch]
 _WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
@@ -279,7 +283,7 @@ class RecordPlanner:
 
         seed = node.draw_seed()
         merged = self._stages.limit_fan_in(branches)
-        keyed = self._stages.numbered(merged, lambda _, edges, position: ByRandomKey(edges, position, seed), node.call)
+        keyed = self._stages.numbered(merged, lambda _, edge, position: ByRandomKey(edge, position, seed), node.call)
         parents = []
         for branch in keyed:
             if branch.tracks_fields:
@@ -288,23 +292,49 @@ class RecordPlanner:
         reduce_branch = Branch(parents=tuple(parents), shuffle=ShuffleOptions(partition=TotalOrder()))
         return reduce_branch.then(Ungroup(), node.call).receiving_fields(keyed)
 
-    def sample(self, node: nodes.SampleNode, branches: Branches) -> Branches:
+    def sample(
+        self,
+        node: nodes.SampleNode,
+        branches: Branches,
+        *,
+        narrowed: Callable[[Branch], Branch] = lambda branch: branch,
+    ) -> Branches:
+        """Keep a fraction of the rows. `narrowed` may drop the columns of a scan that is repeated for counting."""
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
 
-        def sampling(branch: Branch, edges: tuple[int, ...], position: int) -> Operator:
+        def sampling(branch: Branch, edge: int, position: int) -> Operator:
             operator_class = SampleRows if branch.gives_batches else SampleRecords
-            return operator_class(edges=edges, branch=position, fraction=node.fraction, seed=node.seed)
+            return operator_class(edge=edge, branch=position, fraction=node.fraction, seed=node.seed)
 
-        return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call)
+        def rescan(branch: Branch) -> Branch | None:
+            return narrowed(branch) if _is_plain_scan(branch) and not self._plan.keeps_sources else None
+
+        return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call, rescan=rescan)
 
     def with_row_index(self, node: nodes.RowIndexNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import IndexRecords, IndexRows
 
-        def indexing(branch: Branch, edges: tuple[int, ...], position: int) -> Operator:
+        def indexing(branch: Branch, edge: int, position: int) -> Operator:
             operator_class = IndexRows if branch.gives_batches else IndexRecords
-            return operator_class(edges=edges, branch=position, name=node.name)
+            return operator_class(edge=edge, branch=position, name=node.name)
 
         return self._stages.numbered(self._stages.limit_fan_in(branches), indexing, node.call)
+
+
+def _is_plain_scan(branch: Branch) -> bool:
+    """Return whether a branch reads files that can be read again, and runs no code or query of the user."""
+    if branch.source is None or branch.broadcasts or any(operator.functions for operator in branch.operators):
+        return False
+
+    format = unwrapped(input_format(branch.source.format))
+    if not is_built_in(format):
+        return False
+    if not isinstance(format, FileInputFormat):
+        return branch.scan is not None and branch.scan(()).is_cheap_to_repeat
+
+    # A web server need not send the same content twice.
+    urls = parse_urls("input", branch.source.urls)
+    return not any(pipe_name(url) or url.startswith(("http://", "https://")) for url in urls)
 
 
 def with_read_steps(branch: Branch, *keys: Key) -> Branch:

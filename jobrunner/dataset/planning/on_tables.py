@@ -13,6 +13,7 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, struct, when
 from jobrunner.dataset.lineage import UNKNOWN_SCHEMA, RowSchema
@@ -389,7 +390,7 @@ class TablePlanner:
 
     def _sample(self, node: nodes.SampleNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
-        return replace(table, branches=self._records.sample(node, table.branches))
+        return replace(table, branches=self._records.sample(node, table.branches, narrowed=_narrowed_for_counting))
 
     def _with_row_index(self, node: nodes.RowIndexNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
@@ -400,7 +401,7 @@ class TablePlanner:
         name = self._new_hidden_name()
         seed = node.draw_seed()
         merged = self._stages.limit_fan_in(table.branches)
-        keyed = self._stages.numbered(merged, lambda _, edges, index: AddRandomKey(edges, index, seed, name), node.call)
+        keyed = self._stages.numbered(merged, lambda _, edge, index: AddRandomKey(edge, index, seed, name), node.call)
         return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
@@ -608,7 +609,7 @@ class TablePlanner:
             ranges = self._by_range(table, keys, node.call, breaks_ties=node.window.name == "row_number")
             branches = [ranges.then(Sort(keys), node.call)]
         merged = self._stages.limit_fan_in(branches)
-        return self._stages.numbered(merged, lambda _, edges, index: ContinueRanks(edges, index, ranking), node.call)
+        return self._stages.numbered(merged, lambda _, edge, index: ContinueRanks(edge, index, ranking), node.call)
 
     def _in_partitions(
         self, table: TypedBranches, keys: Sequence[str], call: CallSite, *, keeps_order: bool
@@ -829,6 +830,12 @@ def _rescan_branch(branch: Branch, names: Sequence[str]) -> Branch | None:
     if not pruned.is_cheap_to_repeat:
         return None
     return replace(branch, source=pruned.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
+
+
+def _narrowed_for_counting(branch: Branch) -> Branch:
+    # Both scans get the same splits, and those of a Delta or Iceberg table are made for their columns.
+    has_byte_ranges = branch.source is not None and isinstance(branch.source.format, FileInputFormat)
+    return (_rescan_branch(branch, ()) if has_byte_ranges else None) or branch
 
 
 def _known_bytes(table: TypedBranches) -> int:

@@ -184,36 +184,64 @@ class AddPositions(OnBatches, frozen=True):
             yield with_columns(batch, {self.name: number_column(positions)})
 
 
+def _count_batch(rows: int) -> pa.RecordBatch:
+    return batch_of({"rows": number_column(np.array([rows]))}, 1)
+
+
 class CountRecords(Operator, frozen=True):
-    """Store the number of the task's records, for `RowNumbers`."""
+    """Store the number of the task's records, for `GatherCounts`."""
 
     gives = "partitioned"
 
     def run(self, items: Iterator[Any]) -> Iterator[Part]:
-        rows = sum(map(len, items)) if self.takes == "batches" else sum(1 for _ in items)
-        yield 0, batch_of({"rows": number_column(np.array([rows]))}, 1)
+        # The stage that numbers the same input reports its records, and the bad ones among them.
+        task().bad_records.is_repeated_read = True
+        yield 0, _count_batch(sum(map(len, items)) if self.takes == "batches" else sum(1 for _ in items))
 
 
 class CountRows(CountRecords, frozen=True):
     takes = "batches"
 
 
+class StoreAndCount(Partitioner, frozen=True):
+    """Like `StoreBatches`, with the number of rows as the header, so that counting needs no stage of its own."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        rows = 0
+        for batch in items:
+            rows += len(batch)
+            yield 0, batch
+        yield task().output_partitions, _count_batch(rows)
+
+
+class GatherCounts(Operator, frozen=True):
+    """Store the counts of all tasks in one block, so that later tasks need not fetch each of them."""
+
+    takes = "stored"
+    gives = "partitioned"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
+        for branch, batches in enumerate(items):
+            for batch in batches:
+                yield 0, with_columns(batch, {"branch": number_column(np.full(len(batch), branch))})
+
+
 class RowNumbers(Operator, frozen=True):
     """The base of operators that need each row's index in the whole dataset, regardless of the number of tasks.
 
-    `edges` are the broadcast edges with the row counts of each branch. `branch` is the index of this task's branch.
+    `edge` is the broadcast edge from `GatherCounts`. `branch` is the index of this task's branch.
     """
 
-    edges: tuple[int, ...]
+    edge: int
     branch: int
 
-    def counts(self, edges: Sequence[int]) -> list[int]:
-        return [rows for batch in broadcast(edges) for rows in numbers_of(batch.column("rows")).tolist()]
+    def gathered(self, name: str) -> Integers:
+        """Return the "rows" or the "branch" of each task."""
+        return np.concatenate([numbers_of(batch.column(name)) for batch in broadcast([self.edge])])
 
     def first_row_index(self) -> int:
-        earlier_branches = self.counts(self.edges[: self.branch])
-        own_branch = self.counts([self.edges[self.branch]])
-        return sum(earlier_branches) + sum(own_branch[: task().partition])
+        earlier_tasks = np.searchsorted(self.gathered("branch"), self.branch) + task().partition
+        return int(self.gathered("rows")[:earlier_tasks].sum())
 
 
 class IndexRecords(RowNumbers, frozen=True):
@@ -250,7 +278,7 @@ class EvenRanges(RowNumbers, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
-        total = sum(self.counts(self.edges))
+        total = int(self.gathered("rows").sum())
         number = self.first_row_index()
         for batch in items:
             while len(batch):

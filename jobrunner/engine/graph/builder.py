@@ -84,6 +84,7 @@ class GraphBuilder:
         # Only data quality checks read this source.
         is_for_checks: bool = False,
         origin: Provenance | None = None,
+        shares_splits_with: str = "",
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
@@ -96,6 +97,7 @@ class GraphBuilder:
             on_error=on_error,
             is_for_checks=is_for_checks,
             origin=origin,
+            shares_splits_with=shares_splits_with,
         )
         label = label or label_of(map)
         return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))

@@ -63,6 +63,7 @@ class Source(msgspec.Struct, frozen=True):
     # Only data quality checks read this source. It is never recorded as loaded, and may be the output itself.
     is_for_checks: bool = False
     origin: Provenance | None = None  # For the files of a materialized dataset, the input of the job that wrote them.
+    shares_splits_with: str = ""  # Another stage, whose tasks read the splits of this source instead of their own.
 
     def __post_init__(self) -> None:
         if is_batch(self.map) and isinstance(self.format, Files):
@@ -281,6 +282,15 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
                 break
             first += len(earlier.sources)
         return range(first, first + len(stage.sources))
+
+    def split_owners(self) -> dict[int, int]:
+        """Map each source that reads the splits of another one to that source. Both are indexes into `sources`."""
+        stage_names = [stage.name for stage in self.stages for _ in stage.sources]
+        return {
+            stage_names.index(source.shares_splits_with): index
+            for index, source in enumerate(self.sources)
+            if source.shares_splits_with
+        }
 
     @property
     def has_uniform_inputs(self) -> bool:

@@ -5,9 +5,11 @@
 3. `packing.py` cuts the files into byte ranges, and packs the ranges into splits.
 """
 
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.engine.planner.file_cuts import CutChooser, FileProbe, known_bytes
@@ -73,3 +75,21 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     return InputDivision(
         files=files, splits=splits, section=section, required_tasks=required_tasks, has_whole_files=has_whole_files
     )
+
+
+def with_shared_splits(division: InputDivision, owners: Mapping[int, int]) -> InputDivision:
+    """Give some inputs a copy of the files and splits of others. See `JobGraph.split_owners`."""
+    file_sources = [file.source for file in division.files]
+    files = list[PlannedInput]()
+    splits = list[list[Split]]()
+    for source in range(len(division.splits)):
+        owner = owners.get(source, source)
+        start = bisect_left(file_sources, owner)
+        end = bisect_left(file_sources, owner + 1)
+
+        shift = len(files) - start
+        splits.append(
+            [[replace(piece, file=piece.file + shift) for piece in split] for split in division.splits[owner]]
+        )
+        files += [replace(file, source=source) for file in division.files[start:end]]
+    return replace(division, files=files, splits=splits)

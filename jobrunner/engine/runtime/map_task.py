@@ -129,6 +129,8 @@ class MapRunner:
         """Return the attempt's nonzero counters, and its notes, such as warnings and bad records."""
         bad = self.bad
         calls = bad.calls
+        if bad.is_repeated_read:
+            return {}, AttemptNotes()
 
         # Count calls anyway: a resumed run with `on_error` may reuse this task.
         if self._name and not calls:

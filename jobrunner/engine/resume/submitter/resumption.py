@@ -298,7 +298,9 @@ class Resumption:
             plan = replace(plan, seeds=history.latest.seeds)
 
         # The output of a `@whole_split` function depends on where the splits end.
-        if not any(workload.needs_whole_files for workload in workloads_of(code.job)):
+        needs_whole_files = any(workload.needs_whole_files for workload in workloads_of(code.job))
+        # Each stage would keep the splits of its own finished tasks, so shared splits would no longer be equal.
+        if not needs_whole_files and not code.job.split_owners():
             plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
         plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
         _refuse_second_append(plan, matches, history)
