@@ -875,6 +875,23 @@ class Dataset(NoPublicConstructor, Generic[T]):
         call = call_site("sample", f"{fraction}, seed={seed}")
         return new_dataset(nodes.SampleNode(call, (self._node,), float(fraction), seed))
 
+    def repartition(self, n: int | None = None) -> "Dataset[T]":
+        """Return the same records in the same order, divided evenly among `n` tasks for the steps that follow.
+
+        Without `n`, they are divided among the cluster's slots. Use it before a slow step whose rows lie in few tasks.
+        The job stores and shuffles all records, so they must be picklable, and `limit` cannot end earlier steps early.
+
+        Raises:
+            SpecError: `n` is not a positive integer.
+
+        Examples:
+            >>> jr.from_items([4]).flat_map(range).repartition(2).map(lambda n: (n, jr.task().partition)).collect()
+            [(0, 0), (1, 0), (2, 1), (3, 1)]
+        """
+        if n is not None:
+            _check_count("the argument of repartition()", n, minimum=1)
+        return new_dataset(nodes.RepartitionNode(call_site("repartition", str(n or "")), (self._node,), n or 0))
+
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each.
 

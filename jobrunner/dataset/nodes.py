@@ -215,6 +215,15 @@ class ShuffleNode(RowChoiceNode, frozen=True, eq=False):
         return (int.from_bytes(os.urandom(8)) if self.seed is None else self.seed) | 1 << 63
 
 
+class RepartitionNode(RowChoiceNode, frozen=True, eq=False):
+    """The same rows in the same order. Only their tasks change, on which no result depends."""
+
+    tasks: int  # 0 means one for each slot.
+
+    uses = (row_by_row(),)
+    row_count = SAME_ROWS
+
+
 class CheckedNode(RowChoiceNode, frozen=True, eq=False):
     """The root of a plan with checks. The inputs are the output and, for each of `names`, rows that must not exist."""
 

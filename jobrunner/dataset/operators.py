@@ -12,10 +12,9 @@ Arrow "batches". A *branch* is one of several stages whose outputs, in order, ma
 
 import base64
 import inspect
-import pickle
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, count, groupby, islice, repeat, starmap
@@ -67,6 +66,8 @@ _LIST_ROWS = 1_024
 
 # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _POSITION = struct.Struct(">HIQ")
+
+_RUN_RECORDS = 64  # This many consecutive records share a position, and so go to the same task.
 
 _ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
@@ -175,6 +176,15 @@ class Fused(msgspec.Struct, frozen=True):
 
 
 def run_chain(
+    operators: Sequence[Operator], items: Iterator[Any], item_form: str, hook_calls: list[Iterator[object]]
+) -> Iterator[object]:
+    """Like `chained`, but results in chunks become records."""
+    results = chained(operators, items, item_form, hook_calls)
+    result_form = operators[-1].gives if operators else item_form
+    return _as_records(results, result_form) if result_form == "chunks" else results
+
+
+def chained(
     operators: Iterable[Operator], items: Iterator[Any], item_form: str, hook_calls: list[Iterator[object]]
 ) -> Iterator[object]:
     """Chain operators, converting items between them as needed. `item_form` is the input's form, such as "batches"."""
@@ -187,8 +197,6 @@ def run_chain(
             items = operator.batches_of(items, are_batches=item_form == "batches")
         items = operator.start(items, hook_calls)
         item_form = operator.gives
-    if item_form == "chunks":
-        return _as_records(items, item_form)
     return items
 
 
@@ -683,23 +691,6 @@ class RestoreSplits(Operator, frozen=True):
         task().split = task().whole_split
 
 
-class AttachSplits(Operator, frozen=True):
-    """Pair each record with its `task().split`. Unlike a mark, that survives when the records go to different tasks."""
-
-    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
-        return ((pickle.dumps(task().split), record) for record in items)
-
-
-class DetachSplits(Operator, frozen=True):
-    """The inverse of `AttachSplits`."""
-
-    def run(self, items: Iterator[tuple[bytes, object]]) -> Iterator[object]:
-        for split, pairs in groupby(items, itemgetter(0)):
-            task().split = pickle.loads(split)
-            yield from map(itemgetter(1), pairs)
-        task().split = task().whole_split
-
-
 class Ungroup(Operator, frozen=True):
     """Yield the values of all groups of a reduce stage, without their keys."""
 
@@ -716,10 +707,9 @@ class ByPosition(Operator, frozen=True):
     """Key each record by its position, so that the keys sort in the order of the dataset."""
 
     branch: int = 0
-    run_records: int = 64  # This many consecutive records share a key, and so go to the same task.
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
-        keys = chain.from_iterable(map(repeat, positions(self.branch), repeat(self.run_records)))
+        keys = chain.from_iterable(map(repeat, positions(self.branch), repeat(_RUN_RECORDS)))
         return zip(keys, items, strict=False)
 
 

@@ -93,7 +93,7 @@ def yield_buffered(rows: T) -> Iterator[T]:
 
 
 def task_cursor() -> RecordCursor:
-    """Return the cursor of the running map task, or else a cursor without a position."""
+    """Return the cursor of the running task, or else a cursor without a position."""
     try:
         return task().cursor or RecordCursor()
     except OutsideTask:

@@ -7,10 +7,6 @@ from jobrunner.support.expression_advice import WHOLE_GROUPS
 _AGGREGATE_EXAMPLE = 'aggregate(total=Sum("cents"), n=Count())'
 _PIVOT_EXAMPLE = 'aggregate(tea=Sum(when(col("kind") == "tea").then("cents"))), with one reducer for each new column'
 _SHIFT_EXAMPLE = 'with_columns(previous=col("name").shift().over(key, order_by="time"))'
-_PARTITIONING = (
-    "reducers=count in a write method for the number of files, partition_by= there for directories, or mappers=count "
-    "for the number of tasks that read; groups and joins partition their rows themselves"
-)
 
 DATASET_FIXES = {
     "agg": _AGGREGATE_EXAMPLE,
@@ -42,7 +38,7 @@ DATASET_FIXES = {
     "where": "filter(expression)",
     "with_column": "with_columns(name=expression)",
     **dict.fromkeys(("cache", "checkpoint", "persist"), "materialize(), and go on with the dataset that it returns"),
-    **dict.fromkeys(("coalesce", "repartition"), _PARTITIONING),
+    "coalesce": "repartition(count), or reducers=count in a write method for the number of files",
     **dict.fromkeys(("pivot", "pivot_table"), f"groupby(key).{_PIVOT_EXAMPLE}"),
     **dict.fromkeys(("melt", "unpivot"), 'union() of one select(name=jr.lit("a"), value="a") for each column'),
     **dict.fromkeys(("join_asof", "merge_asof"), f"union(), and then groupby(key).{WHOLE_GROUPS}"),

@@ -28,6 +28,7 @@ _DATASET_MODULES = (
     "jobrunner.data.formats.projection",
     "jobrunner.data.formats.tabular.parquet",
     "jobrunner.dataset.records.transport",
+    "jobrunner.dataset.spreading",
     "jobrunner.dataset.tables.dictionaries",
     "jobrunner.dataset.tables.joins",
     "pyarrow.parquet",

@@ -33,7 +33,7 @@ def choose_shuffle(
     """Choose the reducers and their key ranges. A resumed run keeps those of the earlier one if it can."""
     graph = request.graph
     reducers = request.options["reducers"] or 0
-    slots_to_fill = 0
+    slots_to_fill = slots() if any(stage.is_spread for stage in graph.stages) else 0
     if graph.has_reduce and not reducers:
         # With a limit, the job reads very little.
         input_bytes = 0 if request.limit else division.data_bytes

@@ -64,6 +64,8 @@ class BadRecords:
 
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
         self.plan = plan
+        self.source = 0  # The index of the job's source to which `plan` belongs.
+        self.sent_files: dict[str, tuple[int, InputPlan]] = {}  # Both of these, for files that other tasks have read.
         self.store: Callable[[list[dict[str, str]]], None] = lambda rows: None
         self.is_repeated_read = False  # Another task reads the same input, and reports its records.
         self._quiet = quiet
@@ -72,6 +74,9 @@ class BadRecords:
         self.calls: dict[str, CallCounts] = {}  # By function name.
         self._buffer: list[_KeptRecord] = []
         self._buffer_bytes = 0
+
+    def source_of(self, url: str) -> int:
+        return self.sent_files[url][0] if url in self.sent_files else self.source
 
     def calls_of(self, policy: ErrorPolicy) -> CallCounts:
         """Return the call counts of the function to which `policy` applies, for the caller to update."""
@@ -111,8 +116,9 @@ class BadRecords:
 
     def _keep(self, position: RecordPosition, record: object, *, function: str, reason: str) -> None:
         encoded, is_cut = _encode_record(record)
+        _, plan = self.sent_files.get(position.url, (self.source, self.plan))
         entry = _KeptRecord(
-            position=position, function=function, plan=self.plan, reason=reason, record=encoded, is_cut=is_cut
+            position=position, function=function, plan=plan, reason=reason, record=encoded, is_cut=is_cut
         )
         self._buffer.append(entry)
         self._buffer_bytes += len(encoded) + len(reason) + _ENTRY_OVERHEAD_BYTES

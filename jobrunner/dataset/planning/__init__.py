@@ -14,7 +14,7 @@
     estimates    upper bounds on the size of a node
     arrangements whether a window can use the shuffle and the sort of an earlier one
     skew         the windows and distinct counts whose hot keys are divided among tasks
-    spreading    where rows are spread over many tasks, for an expensive function
+    spreading    where rows are spread over many tasks, for an expensive function or a join that multiplies them
     shared_sources  one stage for the many sources of a union
     merging      the stages that follow if the rows are merged into a table
     compiler     the choice of operators for each node; `branches` turns chains of operators into stages

@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.inputs import unwrapped
+from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.materialized import EncodeRecords
 from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.operators import (
-    AttachSplits,
     ByPosition,
     ChunksByFile,
-    DetachSplits,
     Fused,
     Head,
     Load,
@@ -30,11 +30,16 @@ from jobrunner.dataset.operators import (
     Operator,
     RestoreSplits,
     Store,
+    ToCount,
+    ToLines,
+    ToOutput,
     Ungroup,
 )
 from jobrunner.dataset.plan import CallSite
-from jobrunner.dataset.records.columns import CopyRecords, Projector
-from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
+from jobrunner.dataset.records.columns import ChunksToOutput, CopyRecords, Projector
+from jobrunner.dataset.records.field_notes import NoteFields, ReceiveFields, SendFields
+from jobrunner.dataset.records.grouping import Project
+from jobrunner.dataset.records.known_types import ToKnownTypes
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import Takes
@@ -47,7 +52,11 @@ from jobrunner.protocol.values import ResourceRequest
 # The limit per input of a stage, which has two inputs if it is a join.
 BRANCHES_MAX = (EDGES_MAX - 1) // 2
 
+# A small input that may cause much work gets at most this many tasks, since each of them may read all of it.
+_USEFUL_TASKS_MAX = 64
+
 _NAMED_CALLS_MAX = 4
+_NO_STEP = -1
 
 # Leaves room for the suffixes of the stages that the graph adds.
 _NAME_CHARS_MAX = 22
@@ -61,10 +70,19 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     combine: object = None
     sort_values: bool = False
     keeps_order: bool = False  # The parents have partitioned their batches by range, so they must not be regrouped.
+    is_spread: bool = False
     input_bytes: int = 0  # If known, the stage gets enough tasks to avoid spilling.
     reads_headers: bool = False  # The stage reads only the parents' headers: rows that summarize their other rows.
     may_coalesce: bool = True  # One task may read several consecutive partitions if they are small.
     sides: tuple[tuple[int, ...], ...] = ()  # The join sides that may be divided among tasks, as indices of parents.
+
+
+class Spread(msgspec.Struct, frozen=True):
+    """Branches whose rows another one receives. They are closed with it, because they may need its operators."""
+
+    senders: Sequence["Branch"]
+    call: CallSite
+    is_automatic: bool  # The planner has added it for an expensive function.
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):
@@ -81,6 +99,8 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     shares_splits_with: str = ""  # See `Source`.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
+    spread: Spread | None = None  # Stands for `parents` until the branch is closed.
+    useful_tasks: int = 0  # See `Stage`.
     operators: tuple[Operator, ...] = ()
     depth: int = 0  # About as many operators are left once neighbouring projections have merged.
     calls: tuple[CallSite, ...] = ()
@@ -105,6 +125,9 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         if call is None or call in self.calls[-1:]:
             return self
         return replace(self, calls=(*self.calls, call))
+
+    def with_useful_tasks(self, tasks: int) -> "Branch":
+        return replace(self, useful_tasks=min(max(tasks, self.useful_tasks), _USEFUL_TASKS_MAX))
 
     def with_step(self, step: FieldStep) -> "Branch":
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
@@ -221,7 +244,12 @@ class Stages:
         return operations
 
     def close(self, branch: Branch) -> str:
+        if branch.spread is not None:
+            branch = self._with_closed_senders(branch, branch.spread)
+
         name = self._add(branch)
+        if branch.useful_tasks:
+            self.builder.prefer_tasks(name, branch.useful_tasks)
         if branch.resources:
             self.builder.request(name, branch.resources)
             if requested := str(stage_request(branch.resources, ResourceRequest())):
@@ -232,7 +260,8 @@ class Stages:
         name = _stage_name(len(self.notes) + 1, branch.calls)
         self.notes[name] = branch.notes
         self._calls[name] = branch.calls
-        if any(operator.takes in ("records", "chunks") for operator in branch.operators):
+        all_operators = (*branch.operators, *getattr(branch.operators[0], "chain", ()))
+        if any(operator.takes in ("records", "chunks") for operator in all_operators):
             self.on_python_values.add(name)
 
         label = " -> ".join(map(str, branch.calls)) or "copying"
@@ -331,7 +360,8 @@ class Stages:
 
         Operators refer to an edge by its position, because they hold no stage names.
         """
-        if len(branch.parents) + len({*branch.broadcasts, *stages}) > EDGES_MAX:
+        parents = min(len(branch.spread.senders), BRANCHES_MAX) if branch.spread else len(branch.parents)
+        if parents + len({*branch.broadcasts, *stages}) > EDGES_MAX:
             branch = self.stored(branch)
         broadcasts = tuple(dict.fromkeys((*branch.broadcasts, *stages)))
         return replace(branch, broadcasts=broadcasts), tuple(map(broadcasts.index, stages))
@@ -345,37 +375,55 @@ class Stages:
             ]
         return branches
 
-    def spread(self, branches: Sequence[Branch]) -> Branch:
-        """Divide the records evenly among many tasks, in order. They keep their `task().split` if it is known."""
-        if not any(branch.source is not None or branch.knows_splits for branch in branches):
-            spread = self.gather(self.limit_fan_in(branches), is_even=True)
-        else:
-            attach, detach = _split_carriers(branches)
-            attached = self.limit_fan_in([branch.then(attach) for branch in branches])
-            spread = replace(self.gather(attached, is_even=True).then(detach), knows_splits=True)
+    def _with_closed_senders(self, branch: Branch, spread: Spread) -> Branch:
+        """Add the stages that feed a result of `spread_branch`. See `dataset/spreading.py`."""
+        from jobrunner.dataset.spreading import SendJson, SendKnownFields, SendRecords, SendRows, receiver
 
-        # Field names are not sent along with batches, so keep the steps that track them.
-        if spread.gives_batches and len(branches) == 1:
-            return replace(spread, steps=branches[0].steps, tracks_fields=branches[0].tracks_fields)
-        return spread
+        receive, *following = _with_merged_projections(branch.operators)
+        chain = _chain_for_any_task(following) if spread.is_automatic else ()
+        rest = following[len(chain) :]
+        keeps_places = spread.is_automatic or any(operator.policies for operator in following)
+        feeds_output = bool(rest) and isinstance(rest[-1], ToOutput | ToLines | ChunksToOutput)
 
-    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, is_even: bool = False) -> Branch:
-        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer.
+        senders = []
+        for sender in spread.senders:
+            # Functions with different resources never share a task, so their records must be picklable anyway.
+            resources = tuple(dict.fromkeys([*sender.resources, *branch.resources]))
+            if receive.gives == "batches":
+                sender = sender.then(SendRows(keeps_places))
+            elif sender.gives_parsed_json:
+                sender = sender.then(SendJson(keeps_places))
+            elif _may_give_any_object(sender) and chain and len(resources) <= 1:
+                sender, edges = self.with_broadcasts(sender, branch.broadcasts)
+                send = SendRecords(keeps_places, _moved_chain(chain, edges), feeds_output=feeds_output)
+                sender = replace(sender.then(send), resources=resources)
+            else:
+                sender = sender.then(SendRecords(keeps_places))
 
-        With `is_even`, even a few records are spread over all tasks.
-        """
+            if sender.tracks_fields:
+                sender = sender.then(SendKnownFields(sender.steps))
+            if spread.is_automatic:
+                sender = sender.with_useful_tasks(_USEFUL_TASKS_MAX)
+            senders.append(sender)
+
+        parents = self._in_even_ranges(self.limit_fan_in(senders), replace(spread.call, step="ranges"))
+        return replace(branch, parents=parents, operators=(receiver(receive.gives, chain), *rest))
+
+    def _in_even_ranges(self, branches: Sequence[Branch], call: CallSite | None) -> tuple[str, ...]:
+        from jobrunner.dataset.tables.exchange import EvenRanges
+
+        numbered = self.numbered(branches, lambda _, edge, position: EvenRanges(edge, position), call)
+        return tuple(map(self.close, numbered))
+
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0) -> Branch:
+        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer."""
         if not all(branch.gives_batches for branch in branches):
-            by_position = ByPosition(run_records=1) if is_even else ByPosition()
-            parents = self.close_all(branches, Store() if tasks == 1 else by_position)
+            parents = self.close_all(branches, Store() if tasks == 1 else ByPosition())
             shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
             return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving_fields(branches)
-        from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
+        from jobrunner.dataset.tables.exchange import LoadBatches, StoreBatches
 
-        if tasks == 1:
-            parents = self.close_all(branches, StoreBatches())
-        else:
-            numbered = self.numbered(branches, lambda _, edge, position: EvenRanges(edge, position), call=None)
-            parents = tuple(map(self.close, numbered))
+        parents = self.close_all(branches, StoreBatches()) if tasks == 1 else self._in_even_ranges(branches, None)
         return Branch(parents=parents, shuffle=ShuffleOptions(tasks=tasks, keeps_order=True)).then(LoadBatches())
 
     def numbered(
@@ -425,13 +473,60 @@ def _only_loads(branch: Branch, load: Operator) -> bool:
     return branch.shuffle is None and operator_types == [type(load)] and not branch.broadcasts
 
 
-def _split_carriers(branches: Sequence[Branch]) -> tuple[Operator, Operator]:
-    """Return the operators that carry `task().split` across a shuffle."""
-    if not all(branch.gives_batches for branch in branches):
-        return AttachSplits(), DetachSplits()
-    from jobrunner.dataset.tables.exchange import AddSplitColumn, RemoveSplitColumn
+def spread_branch(spread: Spread, *, tasks: int = 0) -> Branch:
+    """Return a branch whose tasks get equally many of the senders' rows, in order. By default, it fills the slots."""
+    from jobrunner.dataset.spreading import receiver
 
-    return AddSplitColumn(), RemoveSplitColumn()
+    senders = spread.senders
+    return Branch(
+        spread=spread,
+        shuffle=ShuffleOptions(tasks=tasks, keeps_order=True, is_spread=True, may_coalesce=spread.is_automatic),
+        operators=(receiver("batches" if all(sender.gives_batches for sender in senders) else "records"),),
+        calls=() if spread.is_automatic else (spread.call,),
+        knows_splits=all(sender.source is not None or sender.knows_splits for sender in senders),
+        steps=(FieldStep(),),  # For the field names that it receives.
+        tracks_fields=any(sender.tracks_fields for sender in senders),
+    )
+
+
+def _may_give_any_object(branch: Branch) -> bool:
+    """Return whether a branch's records may come from the user's code, without having been pickled since."""
+    if branch.source is not None:
+        format = unwrapped(input_format(branch.source.format))
+        if isinstance(format, Files) or not (is_built_in(format) or isinstance(format, Items)):
+            return True
+    return any(operator.functions for operator in branch.operators)
+
+
+def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:
+    """Return the first operators of a stage that may run in any task, up to the last one that needs whole records."""
+    end = 0
+    for position, operator in enumerate(operators):
+        needs_own_task = operator.stops_early or operator.gives == "partitioned" or hasattr(operator, "branch")
+        if needs_own_task or isinstance(operator, ToOutput | ToLines | ChunksToOutput | EncodeRecords | ToKnownTypes):
+            break
+        extracts_fields = operator.takes != "batches" and operator.gives != "records"
+        if operator.functions or extracts_fields or isinstance(operator, ToCount | Project):
+            end = position + 1
+    return tuple(operators[:end])
+
+
+def _moved_chain(chain: Sequence[Operator], edges: Sequence[int]) -> tuple[Operator, ...]:
+    """Adapt operators to another stage, which has their broadcasts at the positions `edges`, but not their steps."""
+    moved = []
+    for operator in chain:
+        fields = msgspec.structs.asdict(operator)
+        changes: dict[str, object] = {name: edges[fields[name]] for name in fields.keys() & {"edge", "summary_edge"}}
+        if "edges" in fields:
+            changes["edges"] = tuple(edges[edge] for edge in fields["edges"])
+        if "chain" in fields:
+            changes["chain"] = _moved_chain(fields["chain"], edges)
+        if "step" in fields:
+            changes["step"] = _NO_STEP
+
+        if not isinstance(operator, NoteFields):
+            moved.append(replace(operator, **changes))
+    return tuple(moved)
 
 
 def _input_form(branch: Branch) -> Takes:

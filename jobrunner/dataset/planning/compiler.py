@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from functools import cached_property, partial
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -29,8 +31,8 @@ from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter,
 from jobrunner.dataset.materialized import EncodeBatches, EncodeRecords, StoreFields
 from jobrunner.dataset.nodes import joins_of, output_of
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
-from jobrunner.dataset.plan import Node, OrderUse, is_limit, ordered_nodes, summary, topological
-from jobrunner.dataset.planning.branches import Branch, Stages
+from jobrunner.dataset.plan import CallSite, Node, OrderUse, is_limit, ordered_nodes, summary, topological
+from jobrunner.dataset.planning.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.planning.destination import non_inferred_columns
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker
@@ -39,7 +41,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.shared_sources import with_shared_sources
-from jobrunner.dataset.planning.spreading import nodes_to_spread
+from jobrunner.dataset.planning.spreading import nodes_to_spread, useful_tasks
 from jobrunner.dataset.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
@@ -176,7 +178,7 @@ def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: boo
         return branches
     if len(branches) == 1:
         (branch,) = branches
-        has_task_per_reducer = branch.shuffle is not None and not branch.shuffle.tasks
+        has_task_per_reducer = branch.shuffle is not None and not branch.shuffle.tasks and not branch.spread
         if has_task_per_reducer or (branch.has_one_task and parts == 1):
             return branches
     # With `tasks=0`, the gathering stage has one task per reducer.
@@ -250,10 +252,10 @@ class Compiler:
                 self._compile(node)
             if len(node.inputs) > 1 and not self.plan.keeps_sources:
                 self._set_branches(node, with_shared_sources(self._branches_of(node)))
-            if node in to_spread and node in self._tables:
-                self._tables[node] = self._table_planner.spread(self._tables[node])
-            elif node in to_spread:
-                self._branches[node] = [self.stages.spread(self._branches[node])]
+            if tasks := useful_tasks(self.plan, node, self.estimates):
+                self._set_branches(node, [branch.with_useful_tasks(tasks) for branch in self._branches_of(node)])
+            if node in to_spread:
+                self._spread(node)
 
             branches = self._branches_of(node)
             if uses[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
@@ -303,6 +305,16 @@ class Compiler:
             self._tables[node] = msgspec.structs.replace(self._tables[node], branches=branches)
         else:
             self._branches[node] = branches
+
+    def _spread(self, node: Node) -> None:
+        if node in self._tables:
+            in_order = self._table_planner.in_order(self._tables[node])
+            self._tables[node] = msgspec.structs.replace(in_order, windows={})
+
+        # Batches would lose their types if they travelled with records.
+        call = CallSite("spread", f"after {node.call.method}", node.call.place)
+        groups = groupby(self._branches_of(node), attrgetter("gives_batches"))
+        self._set_branches(node, [spread_branch(Spread(list(group), call, is_automatic=True)) for _, group in groups])
 
     def _compile_with_resources(self, node: Node, *, is_before_limit: bool) -> None:
         """Compile a node with user functions. Start a new stage if earlier functions request different resources.

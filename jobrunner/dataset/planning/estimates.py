@@ -45,6 +45,8 @@ _INDEX_BYTES_PER_ROW = 8  # The overhead of a broadcast table's hash index.
 # The assumed size of a computed value: that of a decimal256, the widest number.
 _COMPUTED_VALUE_BYTES = 32
 
+_TEXT_ROW_BYTES = 16  # The assumed size of a row in a file without a row count.
+
 # This much of a text file is read to estimate the length of its lines.
 _HEAD_BYTES = 1 << 16
 
@@ -53,6 +55,7 @@ class Estimates:
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
         self._sizes: dict[Node, TableSize | None] = {}
+        self._source_rows: dict[Node, int] = {}
 
     def is_small(self, node: Node, as_records: bool = False) -> bool:
         """Return whether a node is known to fit in the memory of every task, as batches or as Python values."""
@@ -87,6 +90,28 @@ class Estimates:
     def has_large_input(self) -> bool:
         scanned = [node for node in reads_of(self._plan.root) if node in self._plan.scans]
         return sum(self._plan.pruned_source(node).stored_bytes for node in scanned) > LARGE_INPUT_BYTES
+
+    def source_rows(self, root: Node) -> int:
+        """Guess the number of a node's rows from that of its sources. Unlike the other estimates, it is no bound."""
+        known = self._source_rows
+        for node in topological(root, lambda node: () if node in known else node.inputs):
+            if node not in known:
+                rows = (
+                    self._read_rows(node)
+                    if isinstance(node, nodes.ReadNode)
+                    else sum(known[each] for each in node.inputs)
+                )
+                known[node] = min(rows, node.row_count.rows_max or rows)
+        return known[root]
+
+    def _read_rows(self, node: nodes.ReadNode) -> int:
+        if node in self._plan.scans:
+            source = self._plan.pruned_source(node)
+            size = source.size if source.is_cheap_to_repeat or not source.stored_bytes else None
+            return size.rows if size else source.stored_bytes // _TEXT_ROW_BYTES
+        if isinstance(node.source.format, Items):
+            return len(node.source.format.items)
+        return sum(abs(file.bytes) for file in local_files(node.source, node.incremental)) // _TEXT_ROW_BYTES
 
     def _size(self, root: Node) -> TableSize | None:
         for node in topological(root, lambda node: () if node in self._sizes else node.inputs):

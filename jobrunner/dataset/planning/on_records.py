@@ -38,7 +38,7 @@ from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Ungroup
 from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, Projection, edges_of, topological
-from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
+from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Spread, Stages, spread_branch
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.planning.known_types import TypeKeeper
@@ -98,6 +98,8 @@ class RecordPlanner:
                 return [first_records(self._stages, inputs[0], node)]
             case nodes.ShuffleNode():
                 return [self._random_order(node, inputs[0])]
+            case nodes.RepartitionNode():
+                return self.repartition(node, inputs[0])
             case nodes.SampleNode():
                 return self.sample(node, inputs[0])
             case nodes.RowIndexNode():
@@ -310,6 +312,10 @@ class RecordPlanner:
             return narrowed(branch) if _is_plain_scan(branch) and not self._plan.keeps_sources else None
 
         return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call, rescan=rescan)
+
+    def repartition(self, node: nodes.RepartitionNode, branches: Branches) -> Branches:
+        spread = Spread(self.types.in_one_form(node, branches), node.call, is_automatic=False)
+        return [spread_branch(spread, tasks=node.tasks)]
 
     def with_row_index(self, node: nodes.RowIndexNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import IndexRecords, IndexRows

@@ -165,6 +165,8 @@ class TablePlanner:
                 return partial(self._limit, node)
             case nodes.ShuffleNode():
                 return partial(self._random_order, node)
+            case nodes.RepartitionNode():
+                return partial(self._repartition, node)
             case nodes.SampleNode():
                 return partial(self._sample, node)
         return None
@@ -319,11 +321,6 @@ class TablePlanner:
                 branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
         return branch.then(Sort(table.order), table.order_call)
 
-    def spread(self, table: TypedBranches) -> TypedBranches:
-        """Divide the rows evenly among many tasks, in order."""
-        table = self.in_order(table)
-        return TypedBranches([self._stages.spread(table.branches)], table.types)
-
     def _by_range(
         self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
     ) -> Branch:
@@ -391,6 +388,10 @@ class TablePlanner:
     def _sample(self, node: nodes.SampleNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
         return replace(table, branches=self._records.sample(node, table.branches, narrowed=_narrowed_for_counting))
+
+    def _repartition(self, node: nodes.RepartitionNode, table: TypedBranches) -> TypedBranches:
+        table = self.in_order(table)
+        return TypedBranches(self._records.repartition(node, table.branches), table.types)
 
     def _with_row_index(self, node: nodes.RowIndexNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)

@@ -104,7 +104,7 @@ def _push_through_node(
     per_input: list[list[_Condition]] = [[] for _ in node.inputs]
     if not (conditions and node.inputs) or node.functions or not plan.is_typed(*node.inputs):
         return conditions, per_input
-    if any(map(_can_fail, node.expressions)):
+    if any(map(_can_fail, node.expressions)) or isinstance(node, nodes.RepartitionNode):
         return conditions, per_input
 
     edges = plan.edges(node)

@@ -1,6 +1,8 @@
-"""The rule that spreads rows over many tasks before an expensive function, if they may lie in only a few."""
+"""The rules that give more tasks to few rows that cause much work: for expensive functions, and for joins."""
 
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 
 from jobrunner.client.job import Input
@@ -11,8 +13,10 @@ from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.source_kinds import MemorySource, scan_listing_of, scan_work_of, urls_or_default
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.dataset import nodes
-from jobrunner.dataset.plan import Node, is_limit, topological
+from jobrunner.dataset.plan import Key, Node, is_limit, topological
+from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.splits import plan_splits
 from jobrunner.engine.planner.task_goals import SplitRequest
@@ -24,6 +28,14 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 # The cluster's size is not known yet. So a source is asked for a fixed number of splits, and must give about as many.
 _REQUESTED_SPLITS = 10
 _SPLITS_MIN = 5
+
+# A join gets another task for each this many rows that it may give, in Arrow and as Python values.
+_TASK_ROWS = 1 << 18
+_TASK_RECORDS = 1 << 15
+
+_JOIN_TASKS_MIN = 8  # Few joins come near their bound, so a lower one does not count.
+_JOIN_ROWS_MAX = 1 << 24
+_SAMPLED_ROWS = 4_096
 
 
 def nodes_to_spread(plan: ResolvedPlan) -> set[Node]:
@@ -51,7 +63,7 @@ def nodes_to_spread(plan: ResolvedPlan) -> set[Node]:
 
 
 def _inputs_in_same_task(plan: ResolvedPlan, node: Node) -> Sequence[Node]:
-    if plan.shuffles(node):
+    if plan.shuffles(node) or isinstance(node, nodes.RepartitionNode):
         return []
     if isinstance(node, nodes.JoinNode):
         return [source for side, source in enumerate(node.inputs) if not plan.is_broadcast(node, side)]
@@ -60,14 +72,9 @@ def _inputs_in_same_task(plan: ResolvedPlan, node: Node) -> Sequence[Node]:
 
 def _has_few_tasks(plan: ResolvedPlan, node: Node) -> bool:
     match node:
-        case nodes.SkipExistingNode():
-            # New rows tend to be adjacent.
-            return True
-        case nodes.WindowNode():
-            return not node.partition.fields
-        case nodes.DecodeNode():
-            # A stored batch is one line, which cannot be divided.
-            return node.method == "map_batches"
+        case nodes.UnionNode():
+            # Spread all inputs together, because each would otherwise get tasks for all slots.
+            return any(map(_may_unbalance, topological(node, partial(_inputs_in_same_task, plan))))
         case nodes.ReadNode():
             # The job's own selection stays unused, in case it can list its splits only once.
             source = (
@@ -78,6 +85,19 @@ def _has_few_tasks(plan: ResolvedPlan, node: Node) -> bool:
             except Exception:
                 # A format may be the user's code. The submission makes the same calls, and reports their errors.
                 return False
+    return _may_unbalance(node)
+
+
+def _may_unbalance(node: Node) -> bool:
+    """Return whether a step may leave most rows in a few tasks, even if its input is divided evenly."""
+    match node:
+        case nodes.DecodeNode():
+            # A stored batch is one line, which cannot be divided.
+            return node.method == "map_batches"
+        case nodes.MapNode():
+            return node.method in ("filter", "flat_map")
+        case nodes.FilterNode() | nodes.ExplodeNode() | nodes.JoinNode() | nodes.WindowNode() | nodes.MapGroupsNode():
+            return True
     return is_limit(node)
 
 
@@ -108,3 +128,53 @@ def _has_whole_file(files: Sequence[InputFile], format: FileInputFormat) -> bool
     request = SplitRequest(workloads=[workload], section=InputSection(), slots=lambda: 1, mappers=_REQUESTED_SPLITS)
     (splits,) = plan_splits(large, request, StoredFiles()).splits
     return len(splits) < _SPLITS_MIN
+
+
+def useful_tasks(plan: ResolvedPlan, node: Node, estimates: Estimates) -> int:
+    """Return the number of tasks that a join may keep busy by multiplying rows, or 0 for any other node.
+
+    A join gives more rows than it reads only if keys repeat on both sides. No result depends on this guess.
+    """
+    if not isinstance(node, nodes.JoinNode) or not node.row_count.may_multiply:
+        return 0
+
+    smaller, larger = sorted(plan.edges(node), key=lambda edge: estimates.source_rows(edge.source))
+    pairs = estimates.source_rows(smaller.source) * estimates.source_rows(larger.source)
+    tasks = pairs // (_TASK_ROWS if plan.joins_tables(node) else _TASK_RECORDS)
+
+    # A large input has enough tasks already.
+    if tasks < _JOIN_TASKS_MIN or estimates.source_rows(larger.source) > _JOIN_ROWS_MAX:
+        return 0
+    return 0 if any(_looks_unique(plan, edge.source, edge.use.key) for edge in (smaller, larger)) else tasks
+
+
+def _looks_unique(plan: ResolvedPlan, node: Node, key: Key) -> bool:
+    """Return whether a key's columns come from a grouping by them, or from a scan that starts without duplicates."""
+    names = set(key.names) if key.columns and not key.expressions else set()
+    while names and node.inputs:
+        for edge in plan.edges(node):
+            copies = edge.lineage.copied_from(names)
+            if len(copies) == len(names) and all(map(plan.row_schemas[edge.source].may_have, copies)):
+                break
+        else:
+            return False
+
+        is_grouping = isinstance(node, nodes.AggregateNode | nodes.DistinctNode)
+        if is_grouping and edge.use.key.columns is not None:
+            return copies.issuperset(edge.use.key.columns)
+        node, names = edge.source, copies
+
+    if not names or node not in plan.scans:
+        return False
+    return _starts_with_unique_rows(plan.scans[node].narrow(sorted(names), ()))
+
+
+def _starts_with_unique_rows(source: PrunedSource) -> bool:
+    from jobrunner.dataset.tables.keys import row_hashes  # Lazy, because it imports pyarrow.
+
+    # The job reads the same rows, and reports their errors.
+    with suppress(Exception):
+        for batch in islice(source.read(), 1) if source.is_cheap_to_repeat else ():
+            hashes = row_hashes(batch[:_SAMPLED_ROWS], batch.schema.names, seed=0).tolist()
+            return len(set(hashes)) == len(hashes)
+    return False

@@ -22,7 +22,8 @@ class NoteFields(Operator, frozen=True):
     may_peek: bool  # True if an item can be read without calling a user's function.
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        fields: KnownFields = {}
+        # After rows have been spread, an operator may run several times in one task.
+        fields: KnownFields = task().noted_fields.get(self.step, dict)()
         noting_items = self._note_fields(items, fields)
 
         def noted() -> KnownFields:

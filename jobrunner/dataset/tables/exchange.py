@@ -38,6 +38,9 @@ Part = tuple[int | Integers, pa.RecordBatch]  # The partition of all rows or of 
 # The maximum recursion depth when a task's input is divided into buckets.
 LEVELS_MAX = 3
 
+# A batch with this column describes the rows, and has none. It is not counted, and goes to the first range.
+FIELDS_COLUMN = f"{HIDDEN_PREFIX}fields"
+
 _SPLIT_COLUMN = f"{HIDDEN_PREFIX}split"
 _BUCKETS_MAX = 64
 
@@ -184,6 +187,10 @@ class AddPositions(OnBatches, frozen=True):
             yield with_columns(batch, {self.name: number_column(positions)})
 
 
+def _row_count(batch: pa.RecordBatch) -> int:
+    return len(batch) if batch.schema.get_field_index(FIELDS_COLUMN) < 0 else 0
+
+
 def _count_batch(rows: int) -> pa.RecordBatch:
     return batch_of({"rows": number_column(np.array([rows]))}, 1)
 
@@ -196,7 +203,7 @@ class CountRecords(Operator, frozen=True):
     def run(self, items: Iterator[Any]) -> Iterator[Part]:
         # The stage that numbers the same input reports its records, and the bad ones among them.
         task().bad_records.is_repeated_read = True
-        yield 0, _count_batch(sum(map(len, items)) if self.takes == "batches" else sum(1 for _ in items))
+        yield 0, _count_batch(sum(map(_row_count, items)) if self.takes == "batches" else sum(1 for _ in items))
 
 
 class CountRows(CountRecords, frozen=True):
@@ -209,7 +216,7 @@ class StoreAndCount(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         rows = 0
         for batch in items:
-            rows += len(batch)
+            rows += _row_count(batch)
             yield 0, batch
         yield task().output_partitions, _count_batch(rows)
 
@@ -281,6 +288,10 @@ class EvenRanges(RowNumbers, frozen=True):
         total = int(self.gathered("rows").sum())
         number = self.first_row_index()
         for batch in items:
+            if not _row_count(batch):
+                yield 0, batch
+                continue
+
             while len(batch):
                 partition = number * partitions // total
                 end = -(-(partition + 1) * total // partitions)  # The index of the next partition's first row.

@@ -209,7 +209,7 @@ class Task:
     _split: SplitInfo | UnknownSplit | None = field(default=None, init=False)
     whole_split: SplitInfo | UnknownSplit | None = field(default=None, init=False)  # `split` if no record is current.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
-    cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
+    cursor: Any = field(default=None, init=False)  # The RecordCursor of the attempt.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
     suspects_gpu: bool = field(default=False, init=False)  # See `Start.suspects_gpu`.
     warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.

@@ -342,6 +342,19 @@ class RowPickler:
             return written.pop()[:-1]
         return self._take_written()[:-1]
 
+    def dump_flat(self, value: object) -> bytes:
+        """Like `dump`, but faster, for an immutable value or a container of such values."""
+        self._pickler.memo = self._memo
+        self._pickler.fast = True
+        try:
+            self._pickler.dump(value)
+            return self._take_written()[:-1]
+        except _PICKLING_ERRORS:
+            self._written.clear()
+        finally:
+            self._pickler.fast = False
+        return self.dump(value)
+
     def dump_immutable(self, values: Sequence[object]) -> list[bytes]:
         """Return a row for each value. Shared references are not preserved, so values must be immutable."""
         separated: list[object] = [_SEPARATOR] * (2 * len(values) + 1)

@@ -125,6 +125,7 @@ class GraphBuilder:
         samples_input: bool = False,
         # The parents have partitioned by range, so rows must stay in their task.
         keeps_order: bool = False,
+        is_spread: bool = False,
         input_bytes: int = 0,
         reads_headers: bool = False,
         may_coalesce: bool = False,
@@ -157,6 +158,7 @@ class GraphBuilder:
             is_sorted=is_sorted,
             samples_input=is_sorted and samples_input,
             keeps_order=keeps_order,
+            is_spread=is_spread,
             input_bytes=input_bytes,
             reads_headers=reads_headers,
             may_coalesce=may_coalesce and not tasks,
@@ -168,6 +170,13 @@ class GraphBuilder:
     def request(self, stage: str, resources: tuple[StepResources, ...]) -> None:
         """Override the run's resource request for the tasks of one stage."""
         self._stages[stage] = replace(self._stages[stage], resources=resources)
+
+    def prefer_tasks(self, stage: str, tasks: int) -> None:
+        """Set the `useful_tasks` of a stage, and of the stages that decide its number of tasks."""
+        current = self._stages[stage]
+        self._stages[stage] = replace(current, useful_tasks=max(tasks, current.useful_tasks))
+        for parent in () if current.is_reduce else current.parents:
+            self.prefer_tasks(parent, tasks)
 
     def write(
         self,

@@ -126,11 +126,13 @@ class Stage(msgspec.Struct, frozen=True):
     parents: tuple[str, ...] = ()  # The stages that it reads over edges of `edge_kind`.
     broadcasts: tuple[str, ...] = ()  # The stages whose whole output every task reads.
     sort_values: bool = False  # Set on both sides of a shuffle.
+    useful_tasks: int = 0  # It has work for this many slots, however small its input is.
     # The fields from here to `sides` apply only to reduce stages.
     tasks: int = 0  # 0 means the run's number of reducers.
     is_sorted: bool = False  # Its keys are in order across all tasks, as with TotalOrder().
     samples_input: bool = False  # The submitter samples the input for the key ranges, instead of extra stages.
     keeps_order: bool = False  # Its parents partition by range, so moving a row to another task would break the sort.
+    is_spread: bool = False  # Without `tasks`, it fills the slots even if the run asks for fewer reducers.
     input_bytes: int = 0  # The input size, if known. The planner then adds enough tasks to avoid spilling.
     reads_headers: bool = False  # Its one task reads only the parents' headers, which summarize their other rows.
     may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.

@@ -32,7 +32,7 @@ def balancing_rules(
         stage = stages[spec.name]
         rule = BalancingRule()
         if coalesce_bytes and stage.may_coalesce and may_have_fewer_tasks(specs, spec.name):
-            bytes_min = coalesce_bytes
+            bytes_min = max(1, coalesce_bytes // max(1, stage.useful_tasks))
             if any(_calls_user_code(stages[name]) for name in one_to_one_group(specs, spec.name)):
                 # A user's function may be slow even on a small input.
                 bytes_min = 1

@@ -290,11 +290,11 @@ class _StagePlanner:
 
         reducers = [stage for stage in self._graph.stages if stage.edge_kind is EdgeKind.SHUFFLE]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
-        self._tasks_min: dict[str, int] = {}  # For the stages that run or feed an expensive function.
-        if not self._has_given_reducers:
-            slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
-            tasks = min(request.options["mappers"] or small_task_count(slots), settings.limits.tasks_max)
-            self._tasks_min = dict.fromkeys(shuffles_before_expensive_calls(self._graph), tasks)
+        slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
+        tasks = min(request.options["mappers"] or small_task_count(slots), settings.limits.tasks_max)
+        resizable = {stage.name for stage in reducers if stage.is_spread or not self._has_given_reducers}
+        # For the stages that run or feed an expensive function.
+        self._tasks_min = dict.fromkeys(shuffles_before_expensive_calls(self._graph) & resizable, tasks)
         self._tasks = self._count_tasks(split_counts)
 
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
@@ -340,6 +340,8 @@ class _StagePlanner:
     def _reduce_tasks(self, stage: Stage) -> int:
         """Return the number of tasks. If the input's size is known, add waves of tasks until none needs to spill."""
         reducers = self._shuffling.reducers
+        if self._has_given_reducers and stage.is_spread:
+            reducers = max(reducers, self._shuffling.slots)
         if self._has_given_reducers or not stage.input_bytes:
             return stage.tasks or reducers
         waves_max = min(_WAVES_MAX, max(1, STAGE_TASKS // reducers))

@@ -3,6 +3,7 @@
 `mappers` is given                    RequiredTasks   that many tasks, shared by the inputs
 an expensive function                 RequiredTasks   ten for each slot, so that an interruption loses little work
 `items=` or Files()                   RequiredTasks   a multiple of the slot count, even for a small input
+a small input with `useful_tasks`     RequiredTasks   that many, up to one for each slot
 a dataset's Parquet files             PreferredTasks  a multiple of the slot count, if each task has enough to read
 less than one split for each slot     PreferredTasks  one for each slot, if each task has enough to read
 otherwise                             SplitBySize     one for each `input.split_bytes` (see `counts.py`)
@@ -143,6 +144,9 @@ class GoalChooser:
             return RequiredTasks(max(1, round(file_tasks * input_bytes / self._job_bytes)))
         tasks_min = request.tasks_min(workload, input_bytes)
         if tasks_min is None:
+            useful_tasks = 0 if request.has_custom_split_bytes else request.limit_to_slots(workload.useful_tasks)
+            if useful_tasks > max(1, input_bytes // TASK_BYTES_MIN):
+                return RequiredTasks(useful_tasks)
             return self._choose_for_idle_slots(files, workload, input_bytes)
         if request.mappers:
             # All files are empty, so the inputs get equal shares.

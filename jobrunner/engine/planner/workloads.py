@@ -26,6 +26,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
     format: InputFormat
     fills_slots: bool = False  # Use all slots, because even a small input may take long.
+    useful_tasks: int = 0  # See `Stage`.
     prefers_small_splits: bool = False  # Redoing a lost task costs much more than starting an extra task.
     prefers_large_splits: bool = False  # Fewer tasks shuffle fewer rows or write fewer files.
     shuffles_every_pair: bool = False  # A per-record map function feeds a shuffle without a combiner.
@@ -54,7 +55,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
             # A dataset's fused (chained) operators take a whole split, but pass only records or batches to user code.
             calls_per_record = is_fused(source.map) and bool(
-                user_functions(source.map) or stage.name in before_expensive | before_python
+                user_functions(source.map) or stage.useful_tasks or stage.name in before_expensive | before_python
             )
 
             is_per_record = not (is_batch(source.map) or is_stage_function(source.map))
@@ -64,6 +65,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             workload = Workload(
                 format=format,
                 fills_slots=has_unsized_work or is_slow,
+                useful_tasks=stage.useful_tasks,
                 prefers_small_splits=needs_small_tasks,
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_without_combiner(stage.functions),

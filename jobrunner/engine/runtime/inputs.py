@@ -113,7 +113,8 @@ class SplitInput:
                 self._count_undecodable()
                 self._url = files[file_range.file].url
                 task.split = split_info(files, file_range)
-                plan = self.bad.plan = self._plan.sources[files[file_range.file].source]
+                self.bad.source = files[file_range.file].source
+                plan = self.bad.plan = self._plan.sources[self.bad.source]
                 yield open_range(
                     plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
                 )

@@ -27,7 +27,13 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input, new_task
 from jobrunner.engine.runtime.outputs import open_outputs
 from jobrunner.engine.runtime.results import write_results
-from jobrunner.engine.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
+from jobrunner.engine.runtime.user_code import (
+    RecordCursor,
+    StepTimer,
+    UserCodeError,
+    name_function_in_errors,
+    raised_by_user,
+)
 from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun, join_small_runs
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator
@@ -84,6 +90,7 @@ def run_reduce(
 class ReduceRunner:
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
+        task.cursor = RecordCursor()
         self.bad = task.bad_records = BadRecords(task.plan.input)
         self.written = 0  # The number of output records, which `write_results` sets.
         self.gives: Gives = "records"
@@ -127,13 +134,19 @@ class ReduceRunner:
                     error.args = (f"{error}; at key {key!r:.200}",)
                 elif key is not NO_KEY and raised_by_user(error):
                     error.add_note(f"(at key {key!r:.200})")
+
+                # Only rows that a dataset has spread still have a position.
+                mark = self.task.cursor.mark(is_durable=False)
+                if (position := mark.position()) and not isinstance(error, error_types):
+                    raise UserCodeError(error, position, mark.shown_record()) from error
                 raise
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
         counters = self.task.counter_values()
         if self.written:
             counters["reduce.output_records"] = self.written
-        return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
+        notes = msgspec.structs.replace(self.task.notes(), bad_records=self.bad.by_file, calls=self.bad.calls)
+        return counters | self.bad.counters, notes
 
 
 def _runs_to_merge(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[SortedRun]:

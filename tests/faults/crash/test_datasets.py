@@ -197,6 +197,40 @@ def test_records_of_mixed_types_survive_kills_and_resume(tmp_path: Path) -> None
     assert found == [parse(number) | {"name": "seven" if number == 7 else None} for number in reversed(range(300))]
 
 
+def test_sampled_and_spread_rows_survive_a_kill_and_resume(tmp_path: Path) -> None:
+    gate, waiting, fixed = tmp_path / "gate", tmp_path / "waiting", tmp_path / "fixed"
+
+    def label(row: dict[str, int]) -> int:
+        while row["id"] > 550 and not fixed.exists():
+            if gate.exists():
+                raise jr.Fatal("an outage")
+            waiting.touch()
+            jr.task().progress()
+            time.sleep(0.02)
+        return row["id"]
+
+    pq.write_table(pa.table({"id": range(600)}), tmp_path / "in", row_group_size=100)
+    sample = jr.read_parquet(tmp_path / "in").sample(0.5)
+    labels = sample.repartition(3).filter(lambda row: row["id"] >= 400).map(label, concurrency=1)
+    with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster, ThreadPoolExecutor() as pool:
+        first_run = pool.submit(labels.collect, cluster=cluster.directory, mappers=4)
+        try:
+            wait_until(lambda: waiting.exists() or first_run.done(), what="the last rows")
+            cluster.kill_worker(0)
+            (cluster.directory / "worker-0").rename(tmp_path / "lost disk")
+        finally:
+            gate.touch()
+        cluster.start_missing()
+        with pytest.raises(jr.TaskError, match="an outage"):
+            first_run.result(180)
+
+        fixed.touch()
+        found = labels.collect(cluster=cluster.directory, mappers=4, resume=True)
+        stages = cluster.client.job(cluster.client.jobs()[0].id).status().stages
+        assert all(stage.reused == stage.tasks for stage in stages[:5])
+    assert found == [row["id"] for row in sample.collect(inline=True) if row["id"] >= 400]
+
+
 def test_status_names_functions_and_masters_find_a_misspelled_field(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Sale:

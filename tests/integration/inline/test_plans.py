@@ -151,7 +151,7 @@ def test_function_after_a_source_with_two_uses_sees_its_file(tmp_path: Path, for
         lambda rows: rows.map(dict, schema=pa.schema({"name": "string"})),
         lambda rows: rows.map(dict).map_batches(lambda batch: batch, batch_size=3),
         lambda rows: rows.sort("name"),
-        lambda rows: rows.sample(1.0),
+        lambda rows: rows.map(dict).sample(1.0),
     ],
 )
 def test_file_that_is_no_longer_known_is_an_error(tmp_path: Path, step: Any) -> None:

@@ -40,7 +40,7 @@ def test_operation_agrees_with_polars(operation):
         ("other.join(ds, on='name').schema", "only 'k', 'v'; name its key with right_on="),
         ("c('v').dt.tz_convert", "use convert_time_zone()"),
         ("ds.with_column", "with_columns("),
-        ("ds.repartition", "reducers="),
+        ("ds.coalesce", "reducers="),
         ("jr.read_csv('nothing.csv').schema", "nothing.csv"),
         ("jr.read_parquet('nothing/').select('a').schema", "nothing"),
         ("jr.read_delta('nothing').schema", "nothing"),

@@ -26,7 +26,7 @@ def gpus_by_stage(dataset: jr.Dataset, *, default: int = 0) -> list[int]:
 def test_only_functions_with_different_requests_are_separated() -> None:
     rows = jr.from_items([{"id": 1}])
     on_gpu = rows.map(same, gpus=1)
-    assert gpus_by_stage(on_gpu.filter(jr.col("id") > 0).map_batches(same, gpus=1)) == [1000]
+    assert gpus_by_stage(on_gpu.select("id").map_batches(same, gpus=1)) == [1000]
     assert gpus_by_stage(rows.map(same).flat_map(same, gpus=0.5).filter(same)) == [0, 500, 0]
     assert gpus_by_stage(on_gpu.groupby("id").map_groups(whole_group, gpus=2)) == [1000, 2000]
     assert gpus_by_stage(on_gpu.groupby(len).map_groups(whole_group)) == [1000, 0, 0]

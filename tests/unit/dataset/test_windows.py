@@ -133,7 +133,7 @@ def test_row_index_counts_across_tasks(has_schema: bool) -> None:
     rows = jr.from_arrow(pa.Table.from_pylist(items)) if has_schema else jr.from_items(items)
     indexed = rows.filter(c("n") > 4).union(rows).with_row_index().filter(c("n") == 19)
 
-    assert shuffles(indexed) == 0
+    assert shuffles(indexed) == 1  # Only the counts are gathered.
     assert indexed.collect(inline=True, mappers=3) == [{"index": 14, "n": 19}, {"index": 34, "n": 19}]
 
 

@@ -1,0 +1,209 @@
+"""Spreading rows over tasks: before expensive functions, for joins that multiply them, and with `repartition`."""
+
+import json
+import tempfile
+import threading
+from collections import Counter, defaultdict
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+
+TABLE = pa.table({"id": pa.array(range(200), pa.int16()), "parts": [[0] * 40] + [[]] * 199})
+SOURCES = {"table": jr.from_arrow(TABLE), "records": jr.from_items(TABLE.to_pylist())}
+IS_EARLY = jr.col("id") < 40
+RUN = {"inline": True, "slots": 1}
+MISSING = object()
+
+each_source = pytest.mark.parametrize("rows", SOURCES.values(), ids=SOURCES)
+
+
+def with_task(row):
+    return {"id": row["id"], "task": jr.task().partition}
+
+
+def task_sizes(rows) -> list[int]:
+    return list(Counter(row["task"] for row in rows).values())
+
+
+UNBALANCING = {
+    "filter": lambda rows: rows.filter(IS_EARLY),
+    "function": lambda rows: rows.filter(lambda row: row["id"] < 40),
+    "explode": lambda rows: rows.explode("parts"),
+    "flat_map": lambda rows: rows.flat_map(lambda row: ({"id": id} for id in range(len(row["parts"])))),
+    "join": lambda rows: rows.join(rows.select("id").filter(IS_EARLY), on="id", broadcast=True),
+    "union": lambda rows: jr.Dataset.union(*(rows.filter(jr.col("id") // 5 == part) for part in range(8))),
+}
+
+
+@each_source
+@pytest.mark.parametrize("step", UNBALANCING)
+def test_expensive_calls_are_divided_evenly(rows: jr.Dataset, step: str) -> None:
+    rows = UNBALANCING[step](rows)
+    placed = rows.map(with_task, retries=1)
+    assert "spread(after " in placed.explain()
+
+    results = placed.collect(**RUN, mappers=4)
+    assert [row["id"] for row in results] == [row["id"] for row in rows.collect(**RUN)]
+    assert task_sizes(results) == [10] * 4
+
+
+def test_number_of_files_does_not_limit_expensive_calls(tmp_path: Path) -> None:
+    SOURCES["table"].filter(IS_EARLY).map(with_task, retries=1).write_json(tmp_path / "out", reducers=1, **RUN)
+    assert task_sizes(jr.open_output(tmp_path / "out")) == [4] * 10
+    assert len(list(tmp_path.glob("out/part*"))) == 1
+
+
+@each_source
+def test_repartition_keeps_rows_order_and_types(rows: jr.Dataset) -> None:
+    rows = rows.filter(IS_EARLY).sort("id", descending=True).with_columns(half=(jr.col("id") / 3).cast("float32"))
+    assert rows.repartition(3).to_arrow(**RUN) == rows.to_arrow(**RUN)
+    assert rows.repartition(3).take(2, **RUN) == rows.take(2, **RUN)
+    assert task_sizes(rows.repartition(3).map(with_task, retries=1).collect(**RUN)) == [14, 13, 13]
+    assert task_sizes(rows.repartition().map(with_task).collect(inline=True, slots=2)) == [20, 20]
+
+
+@pytest.mark.parametrize("count", [0, "id", True])
+def test_repartition_refuses_a_bad_count(count) -> None:
+    with pytest.raises(jr.SpecError, match="repartition"):
+        SOURCES["table"].repartition(count)
+
+
+def test_fields_of_dropped_records_stay_known() -> None:
+    rows = jr.from_items([{"id": 1}, {"id": 50, "note": "late"}]).filter(IS_EARLY)
+    for spread in (rows.repartition(2), rows.filter(bool, retries=1)):
+        assert spread.select("note").collect(**RUN) == [{"note": None}]
+
+
+def test_load_may_sample_and_repartition_new_rows(tmp_path: Path) -> None:
+    pytest.importorskip("deltalake")
+    for night in range(2):
+        (tmp_path / f"{night}.csv").write_text(f"id\n{night}\n99\n")
+        new = jr.read_csv(tmp_path / "*.csv", incremental=True).sample(1).repartition(2)
+        new.filter(IS_EARLY).map(dict, retries=1).write_delta(tmp_path / "out", mode="append", **RUN)
+    assert sorted(row["id"] for row in jr.open_output(tmp_path / "out")) == [0, 1]
+
+
+# --- records that cannot leave their task ----------------------------------------------------------------------------
+
+
+class Unloadable(Exception):
+    def __init__(self, first: int, second: int) -> None:
+        super().__init__(first + second)
+
+
+def with_attachment(kind: str, id: int):
+    if kind == "temporary file":
+        with tempfile.NamedTemporaryFile() as file:
+            yield {"id": id, "attached": Path(file.name)}
+    elif kind == "scratch file":
+        path = Path(jr.task().scratch_directory, "page")
+        path.touch()
+        yield {"id": id, "attached": path}
+    else:
+        values = {"": None, "lock": threading.Lock(), "sentinel": MISSING, "unloadable": Unloadable(1, 2)}
+        yield {"id": id, "attached": values[kind]}
+
+
+def is_usable(row) -> bool:
+    attached = row["attached"]
+    return attached.exists() if isinstance(attached, Path) else type(attached) is not object or attached is MISSING
+
+
+def partly_local(kind: str) -> jr.Dataset:
+    return jr.from_items(range(12)).flat_map(lambda id: with_attachment(kind if id in (3, 10) else "", id))
+
+
+@pytest.mark.parametrize("kind", ["lock", "sentinel", "unloadable", "temporary file", "scratch file"])
+def test_record_that_cannot_move_is_processed_in_place(kind: str) -> None:
+    results = partly_local(kind).map(lambda row: (row["id"], is_usable(row)), retries=1).collect(**RUN, mappers=2)
+    assert results == [(id, True) for id in range(12)]
+
+
+LATER_STEPS = {
+    "select": lambda rows: rows.select("id"),
+    "aggregate": lambda rows: rows.aggregate(total=jr.Sum("id")),
+    "sort": lambda rows: rows.sort("id", descending=True).select("id"),
+    "join": lambda rows: rows.join(SOURCES["table"], on="id", broadcast=True).select("id", "parts"),
+    "batches": lambda rows: rows.select("id").map_batches(lambda batch: batch),
+    "another function": lambda rows: rows.map(lambda row: row["id"], retries=1),
+}
+
+
+@pytest.mark.parametrize("step", LATER_STEPS)
+def test_results_need_not_be_picklable_either(step: str) -> None:
+    plain, spread = (partly_local("lock").filter(is_usable, retries=retries) for retries in (0, 1))
+    assert LATER_STEPS[step](spread).collect(**RUN, mappers=2) == LATER_STEPS[step](plain).collect(**RUN, mappers=2)
+
+
+def test_unpicklable_rows_are_counted_and_written(tmp_path: Path) -> None:
+    rows = jr.from_items([1, 2]).flat_map(lambda id: [defaultdict(lambda: 0, id=id)]).filter(bool, retries=1)
+    assert rows.count(**RUN) == 2
+    rows.write_json(tmp_path / "out", **RUN)
+    assert list(jr.open_output(tmp_path / "out")) == [{"id": 1}, {"id": 2}]
+
+
+# --- places in the input ---------------------------------------------------------------------------------------------
+
+
+def refuse_seven(row):
+    return {"id": 1 // (row["id"] - 7)}
+
+
+@pytest.mark.parametrize("schema", [None, TABLE.schema], ids=["records", "table"])
+def test_spread_records_keep_their_file_and_line(schema: pa.Schema | None, tmp_path: Path) -> None:
+    (tmp_path / "in").write_text("\n".join(map(json.dumps, TABLE.to_pylist())))
+    pq.write_table(TABLE[:40], tmp_path / "wanted")
+    rows = jr.read_json(tmp_path / "in", schema=schema).join(jr.read_parquet(tmp_path / "wanted"), on="id", how="semi")
+
+    for spread in (rows, rows.repartition(2)):
+        results = spread.map(refuse_seven, concurrency=2, on_error="keep")
+        results.write_json(tmp_path / "out", mode="overwrite", mappers=2, **RUN)
+        (bad,) = jr.open_output(tmp_path / "out", name="bad_records")
+        assert (bad["file"], bad["line"]) == (str(tmp_path / "in"), 8)
+
+    with pytest.raises(jr.TaskError, match=str(tmp_path / "in") + r"(:8|.* line 8| at byte)"):
+        rows.map(refuse_seven, concurrency=2).collect(**RUN)
+
+
+def test_batch_knows_its_file_if_it_did_before(tmp_path: Path) -> None:
+    def with_file(batch):
+        return {"id": batch["id"], "file": [Path(jr.task().split.path).name] * len(batch)}
+
+    for id in range(3):
+        (tmp_path / str(id)).write_text(f'{{"id": {id}}}\n' * 5)
+    rows = jr.read_json(tmp_path).filter(IS_EARLY).map_batches(with_file, retries=1)
+    results = rows.collect(**RUN, mappers=2, settings={"input.split_files_max": 1})
+    assert results == [{"id": id, "file": str(id)} for id in range(3) for _ in range(5)]
+
+
+def test_whole_files_can_be_read_after_a_filter(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("text")
+    files = jr.read_files(tmp_path).filter(lambda file: file.size)
+    assert files.map(lambda file: file.read(), retries=1).collect(**RUN) == [b"text"]
+
+
+# --- joins -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("format", "rows", "group", "broadcast", "tasks"),
+    [
+        ("parquet", 4000, 10, None, 4),
+        ("parquet", 4000, 10, False, 4),
+        ("json", 1000, 10, None, 4),
+        ("parquet", 4000, 1, None, 1),
+        ("parquet", 100, 10, None, 1),
+    ],
+)
+def test_only_a_join_that_may_multiply_rows_fills_the_slots(format, rows, group, broadcast, tasks, tmp_path) -> None:
+    items = jr.from_items([{"basket": item // group, "item": item} for item in range(rows)])
+    getattr(items, f"write_{format}")(tmp_path / "in", **RUN)
+    items = getattr(jr, f"read_{format}")(tmp_path / "in")
+
+    pairs = items.join(items, on="basket", suffix="_2", broadcast=broadcast)
+    assert pairs.write_parquet(tmp_path / "out", inline=True, slots=4).status.stages[-1].tasks == tasks
+    assert len(pa.table(jr.open_output(tmp_path / "out"))) == rows * group
