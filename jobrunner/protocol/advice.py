@@ -10,7 +10,7 @@ from statistics import median
 
 import msgspec
 
-from jobrunner.protocol.status import Advice, FunctionSeconds, JobStatus, StageStatus, TaskResources
+from jobrunner.protocol.status import Advice, FunctionSeconds, JobSkew, JobStatus, StageStatus, TaskResources
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.error_text import counted
 from jobrunner.support.spec.notes import FALLBACK_ROLE, INSTALL_PHASE
@@ -84,7 +84,7 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
         findings = [finding for rule in rules if (finding := rule(status, timeline)) and finding[0] >= _WEIGHT_MIN]
         findings.sort(key=lambda finding: -finding[0])
     advice = [advice for _, advice in findings]
-    if slowest := _installation_advice(status) or _slowest_function(status):
+    if slowest := _installation_advice(status) or _slowest_function(status, timeline):
         advice.insert(0, slowest)
     return tuple(advice[:_SHOWN_MAX])
 
@@ -102,7 +102,7 @@ def _installation_advice(status: JobStatus) -> Advice | None:
     return Advice(kind="installation", finding=finding, remedy="Workers keep them for later jobs.")
 
 
-def _slowest_function(status: JobStatus) -> Advice | None:
+def _slowest_function(status: JobStatus, timeline: Timeline | None) -> Advice | None:
     functions = [function for stage in status.stages for function in stage.functions]
     if not functions:
         return None
@@ -122,10 +122,23 @@ def _slowest_function(status: JobStatus) -> Advice | None:
     finding = (
         f"The slowest function is {slowest.name}, in {slowest.role}: {seconds:.1f} s, {share:.0%} of all task time."
     )
-    return Advice(kind="slow_function", finding=finding, remedy=_function_remedy(slowest))
+    stage = next(stage for stage in status.stages if slowest in stage.functions)
+    remedy = _function_remedy(slowest, is_in_one_task=_waits_for_one_task(stage, status.skew, timeline or Timeline()))
+    return Advice(kind="slow_function", finding=finding, remedy=remedy)
 
 
-def _function_remedy(function: FunctionSeconds) -> str:
+def _waits_for_one_task(stage: StageStatus, skew: JobSkew | None, timeline: Timeline) -> bool:
+    """Return whether one task of a stage has far more data or time than the others."""
+    if skew is not None and skew.stage == stage.name and has_large_partition(skew):
+        return True
+
+    times_ms = sorted(run.ran_ms for run in timeline.runs if run.stage == stage.name)
+    if len(times_ms) < 2:
+        return bool(times_ms) and stage.tasks == 1 < timeline.slots
+    return times_ms[-1] >= max(LONG_MS, SKEW_FACTOR * times_ms[-2])
+
+
+def _function_remedy(function: FunctionSeconds, *, is_in_one_task: bool) -> str:
     if function.setup_seconds > function.seconds:
         if function.has_slot_setup:
             return "Most of that is its setup, of which setup_slot() runs once in each slot."
@@ -134,7 +147,12 @@ def _function_remedy(function: FunctionSeconds) -> str:
         return "That includes waiting for its rate_limit."
     if function.is_async:
         return "Tasks wait for its calls. If the service allows it, raise concurrency."
-    if function.role in ("map", "flat_map", "filter", "map_batches"):
+
+    is_per_row = function.role in ("map", "flat_map", "filter", "map_batches")
+    if is_in_one_task:
+        fix = "divide its rows, as with repartition() in a dataset" if is_per_row else "divide its rows"
+        return f"One task has far more than its share of that work. Make the function faster, or {fix}."
+    if is_per_row:
         return "If it waits for a service, set concurrency. Otherwise make it faster, or use more slots."
     return "Make it faster, or use more slots."
 
@@ -162,19 +180,22 @@ def _shuffle_remedy(stages: Sequence[StageStatus], reduce_stages: Sequence[Stage
 # --- the shuffle -----------------------------------------------------------------------------------------------------
 
 
+def has_large_partition(skew: JobSkew) -> bool:
+    """Return whether the largest partition is far above the median, and no join has divided it among tasks."""
+    bytes_min = SKEW_FACTOR * max(1, skew.median_bytes)
+    return any(largest.bytes >= bytes_min and not largest.parts for largest in skew.partitions[:1])
+
+
 def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
     skew = status.skew
-    if skew is None or not skew.partitions:
+    if skew is None or not has_large_partition(skew):
         return None
 
     largest = skew.partitions[0]
     time_share = timeline.busy_ms.get(skew.stage, 0) / max(1, sum(timeline.busy_ms.values()))
-    if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < _SKEWED_STAGE_SHARE_MIN:
-        return None
-
     (stage,) = (stage for stage in status.stages if stage.name == skew.stage)
-    if stage.tasks == 1 or largest.parts:
-        # The stage is too small to divide, or a join has divided the partition.
+    # Without a hot key, a stage with one task is only too small to divide.
+    if time_share < _SKEWED_STAGE_SHARE_MIN or (stage.tasks == 1 and not skew.keys):
         return None
 
     others_bytes = skew.median_bytes * max(0, stage.tasks - len(skew.partitions))

@@ -115,6 +115,7 @@ class LiveDisplay:
         self._bars: dict[str, TaskID] = {}
 
     def show(self, status: JobStatus) -> None:
+        awaits_last_tasks = any(map(_runs_last_tasks, status.stages))
         status = by_operation(status)
         _note_starts(status, self._started_at)
         for index, stage in enumerate(status.stages):
@@ -132,7 +133,7 @@ class LiveDisplay:
         # While no task is running, the last figures stay.
         if running := [stage for stage in status.stages if stage.running and stage.name in self._started_at]:
             elapsed_s = time.monotonic() - self._started_at[running[0].name]
-            self._throughput = throughput_text(status, running[0], elapsed_s)
+            self._throughput = throughput_text(status, running[0], elapsed_s, shows_time_left=not awaits_last_tasks)
 
         lines = [self._throughput]
         if waiting := waiting_text(status):
@@ -158,7 +159,12 @@ def _note_starts(status: JobStatus, started_at: dict[str, float]) -> None:
             started_at.setdefault(stage.name, time.monotonic())
 
 
-def throughput_text(status: JobStatus, stage: StageStatus, elapsed_s: float) -> str:
+def _runs_last_tasks(stage: StageStatus) -> bool:
+    """Return whether no task waits. Those that still run may be much larger than the finished ones."""
+    return stage.done < stage.tasks <= stage.done + stage.running
+
+
+def throughput_text(status: JobStatus, stage: StageStatus, elapsed_s: float, *, shows_time_left: bool = True) -> str:
     """Describe the finished tasks of a running stage: `900 records, 45.0/s, 2 bad records, about 20 s left`."""
     records = stage.input_rows or stage.rows or 0
     parts = [f"{records:,} record{'s' * (records != 1)}"]
@@ -172,7 +178,7 @@ def throughput_text(status: JobStatus, stage: StageStatus, elapsed_s: float) -> 
 
     parts.append(counted(status.counters.get(BAD_RECORDS, 0), "bad record"))
 
-    if has_rate and stage.done < stage.tasks:
+    if has_rate and shows_time_left and stage.done + stage.running < stage.tasks:
         # Until several tasks have finished, those that run beside them are at least half done.
         progress = computed + max(0, stage.running - computed) / 2
         left_s = elapsed_s * (stage.tasks - stage.reused - progress) / progress

@@ -21,7 +21,6 @@ from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches, di
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.joins import ProbeChunks, UnpackJoined, packed_join
 from jobrunner.dataset.records.transport import (
-    KEY,
     ORDER,
     RECORD,
     RIGHT_RECORD,
@@ -37,7 +36,7 @@ from jobrunner.dataset.records.transport import (
 )
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups
 from jobrunner.dataset.tables.columns import RowsWhere
-from jobrunner.dataset.tables.exchange import AddPositions, ByHash, ByJoinKey, LoadBatches, StoreBatches
+from jobrunner.dataset.tables.exchange import KEY, AddPositions, ByHash, ByJoinKey, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey
 from jobrunner.dataset.tables.packing import PACKED_PREFIX

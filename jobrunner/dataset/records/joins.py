@@ -24,7 +24,8 @@ from jobrunner.dataset.records.chunks import Chunk, chunk_of_packed, fields_of_p
 from jobrunner.dataset.records.key_columns import ChunkKeys, join_keys
 from jobrunner.dataset.records.key_families import KeyFamily, families_of, type_errors
 from jobrunner.dataset.records.mixed_columns import MixedColumn
-from jobrunner.dataset.records.transport import KEY, RECORD, RIGHT_RECORD, UNPACKED_ROWS_MAX, Summary, summaries
+from jobrunner.dataset.records.transport import RECORD, RIGHT_RECORD, UNPACKED_ROWS_MAX, Summary, summaries
+from jobrunner.dataset.tables.exchange import KEY
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin
 from jobrunner.dataset.tables.packing import unpacked
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task

@@ -9,14 +9,14 @@ The table operators compare only the keys, which are byte strings. So they are p
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import reduce
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from typing import Any
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import batch_of, number_column
+from jobrunner.data.columns.arrow import batch_of, number_column, validity
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
@@ -32,16 +32,23 @@ from jobrunner.dataset.records.field_notes import FIELDS_MAX
 from jobrunner.dataset.records.key_columns import ChunkKeys, canonical_keys, distinct_keys, join_keys, sort_keys
 from jobrunner.dataset.records.key_families import KeyFamily, check_families, families_of
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, PackedColumn
+from jobrunner.dataset.tables.aggregation import FoldRows
 from jobrunner.dataset.tables.batches import chunks, piece_bytes, with_columns
-from jobrunner.dataset.tables.exchange import Part, broadcast
+from jobrunner.dataset.tables.exchange import KEY, ByHash, Part, broadcast
+from jobrunner.dataset.tables.hot_keys import note_hot_key
 from jobrunner.dataset.tables.keys import SortKey, sort_order
 from jobrunner.dataset.tables.packing import PACKED_PREFIX, pickled, unpacked
-from jobrunner.dataset.tables.windows import FoldPartitions, WindowOperator, as_aggregate, window_operator
+from jobrunner.dataset.tables.windows import (
+    DropHighRanks,
+    FoldPartitions,
+    WindowOperator,
+    as_aggregate,
+    window_operator,
+)
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.reducers import Count
 from jobrunner.support.errors import Fatal, SpecError
 
-KEY = f"{HIDDEN_PREFIX}key"
 ORDER = f"{HIDDEN_PREFIX}order"
 RECORD = f"{PACKED_PREFIX}record"
 RIGHT_RECORD = f"{PACKED_PREFIX}right"
@@ -163,6 +170,8 @@ class Pack(Operator, frozen=True):
             # An unsupported key must not be blamed on the chunk's first record.
             for keys in yield_buffered({name: reader.read(chunk) for name, reader in readers.items()}):
                 columns = {name: self._encoded(name, keys[name], summary) for name in keys}
+                if self._shuffles_all_rows_by_key:
+                    _note_hot_key(keys[KEY], columns[KEY])
 
             if self.count:
                 rows = np.sort(sort_order(batch_of(columns, len(chunk)), [SortKey(ORDER)])[: self.count])
@@ -185,11 +194,23 @@ class Pack(Operator, frozen=True):
             if self.then:
                 yield batch_of(columns, len(chunk))
 
+    @property
+    def _shuffles_all_rows_by_key(self) -> bool:
+        drops_repeats = any(isinstance(operator, FoldRows | DropHighRanks) for operator in self.then)
+        return not drops_repeats and any(isinstance(operator, ByHash) for operator in self.then)
+
     def _encoded(self, name: str, keys: Sequence[object], summary: Summary) -> pa.Array:
         if name == KEY and not self.is_join_side:
             return distinct_keys(keys)
         summary.key_families |= families_of(keys)
         return join_keys(keys) if name == KEY else sort_keys(keys, self.descending)
+
+
+def _note_hot_key(keys: Sequence[object], encoded: pa.Array) -> None:
+    # A join divides its null keys among all tasks.
+    if (valid := validity(encoded)) is not None:
+        keys = list(compress(keys, valid.tolist()))
+    note_hot_key(batch_of({KEY: encoded.drop_null()}, len(keys)), [KEY], keys.__getitem__)
 
 
 class MergeSummaries(Operator, frozen=True):

@@ -63,6 +63,7 @@ from jobrunner.dataset.tables.exchange import (
     hash_partitions,
     spill_buckets,
 )
+from jobrunner.dataset.tables.hot_keys import note_hot_key
 from jobrunner.dataset.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
 from jobrunner.dataset.tables.sorting import sorted_batches, with_group_starts
 from jobrunner.engine.functions import reducers
@@ -342,7 +343,11 @@ class FoldRows(OnBatches, frozen=True):
             for state in value_states
             if state.fold == "distinct"
         }
+        # The shuffle sees a list as one row, however long it is.
+        collects = bool(self.grouping.keys) and any(state.fold == "list" for state in self.grouping.states)
         for rows in filter(len, items):
+            if collects:
+                note_hot_key(rows, self.grouping.keys)
             yield from combiner.add(rows)
             for state in value_states:
                 values = self._values(rows, state)

@@ -27,7 +27,17 @@ from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import slice_with_origin
 from jobrunner.dataset.plan import HIDDEN_PREFIX, describe_taken_index
 from jobrunner.dataset.records.columns import checked_rows
-from jobrunner.dataset.tables.batches import SpilledBatches, chunks, columns_of, open_spool, take, where, with_columns
+from jobrunner.dataset.tables.batches import (
+    SpilledBatches,
+    chunks,
+    columns_of,
+    open_spool,
+    select_columns,
+    take,
+    where,
+    with_columns,
+)
+from jobrunner.dataset.tables.hot_keys import is_uneven, note_hot_key
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
@@ -37,6 +47,8 @@ Part = tuple[int | Integers, pa.RecordBatch]  # The partition of all rows or of 
 
 # The maximum recursion depth when a task's input is divided into buckets.
 LEVELS_MAX = 3
+
+KEY = f"{HIDDEN_PREFIX}key"  # The encoded key of a record without a schema.
 
 # A batch with this column describes the rows, and has none. It is not counted, and goes to the first range.
 FIELDS_COLUMN = f"{HIDDEN_PREFIX}fields"
@@ -130,7 +142,14 @@ class ByHash(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         for batch in filter(len, items):
-            yield hash_partitions(batch, self.keys, partitions=task().output_partitions), batch
+            numbers = hash_partitions(batch, self.keys, partitions=task().output_partitions)
+            if self.has_hot_key(numbers):
+                note_hot_key(batch, self.keys)
+            yield numbers, batch
+
+    def has_hot_key(self, partitions: Integers) -> bool:
+        # The keys of records are noted before they are encoded.
+        return self.keys != (KEY,) and is_uneven(partitions)
 
 
 class ByJoinKey(ByHash, frozen=True):
@@ -146,6 +165,8 @@ class ByJoinKey(ByHash, frozen=True):
                 rows = np.flatnonzero(~np.logical_and.reduce(masks))
                 numbers[rows] = np.arange(null_rows, null_rows + len(rows)) % partitions
                 null_rows += len(rows)
+            if self.has_hot_key(numbers):
+                note_hot_key(select_columns(batch, self.keys).drop_null(), self.keys)
             yield numbers, batch
 
 

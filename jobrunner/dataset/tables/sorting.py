@@ -37,6 +37,7 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
 )
 from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Partitioner, broadcast
+from jobrunner.dataset.tables.hot_keys import is_uneven, note_hot_key
 from jobrunner.dataset.tables.keys import SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import timed_as_input
@@ -288,7 +289,10 @@ class ByRange(Partitioner, frozen=True):
                 continue
             if bounds is None:
                 bounds = _RangeBoundaries(self, concatenated(list(broadcast(self.edges))), partitions)
-            yield bounds.partitions_of(batch), batch
+            numbers = bounds.partitions_of(batch)
+            if not self.breaks_ties and is_uneven(numbers):
+                note_hot_key(batch, _names(self.keys))
+            yield numbers, batch
 
 
 class _RangeBoundaries:

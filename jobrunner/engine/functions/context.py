@@ -217,6 +217,7 @@ class Task:
     dismissed: set[str] = field(default_factory=set, init=False)
     # For datasets: by operation, a function that returns the field names seen so far. See dataset/fields.py.
     noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)
+    hot_keys: dict[str, int] = field(default_factory=dict, init=False)  # Estimated rows, for a shuffle of batches.
     _last_progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, given_params: Params) -> None:

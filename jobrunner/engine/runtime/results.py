@@ -157,6 +157,7 @@ def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> Batc
         header_partitions=stage.header_partitions,
         plan=stage.shuffle,
         progress=task.progress,
+        hot_keys=task.hot_keys,
     )
 
 

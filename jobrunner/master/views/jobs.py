@@ -25,7 +25,7 @@ from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskState
 from jobrunner.master.views.timeline import timeline_of
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, with_wait_reason
 from jobrunner.protocol import client as client_protocol
-from jobrunner.protocol.advice import advise
+from jobrunner.protocol.advice import advise, has_large_partition
 from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
 from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.rpc.channel import PAGE_BYTES
@@ -80,6 +80,11 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
         finished_count = sum(stage.run_times)
         if finished_count < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
             return None
+
+        # The last tasks may be the last because they are much larger than the others.
+        if not stage.open_count:
+            return None
+
         mean_ms = stage.run_ms / finished_count
         # Assume that the running tasks are half done.
         work_ms = mean_ms * (stage.open_count + len(stage.running) / 2) / slots
@@ -252,15 +257,23 @@ def _quartiles(run_times: Sequence[int]) -> Quartiles | None:
 
 
 def _skew(job: JobRecord) -> JobSkew | None:
-    """Return the skew of the first reduce stage with known sizes."""
-    for stage in job.stages.values():
-        if (sizes := job.partition_sizes(stage)) is not None:
-            rows = sum(job.tally.of_stage(parent.spec.name).rows for parent in job.shuffle_parents(stage))
-            largest = [_shown_partition(stage, sizes, partition) for partition in sizes.largest(SHOWN_MAX)]
-            rows_min = max(_HEAVY_ROWS_MIN, rows // _HEAVY_KEY_DIVISOR)
-            keys = [HeavyKey(key, count) for key, count in sizes.largest_keys(SHOWN_MAX) if count >= rows_min]
-            return JobSkew(sizes.median_partition_bytes(stage.partitions), largest, keys, stage.spec.name)
-    return None
+    """Return the skew of the costliest reduce stage that leaves a large partition to one task, or else of the first."""
+    skews = [
+        (stage, _stage_skew(job, stage, sizes))
+        for stage in job.stages.values()
+        if (sizes := job.partition_sizes(stage)) is not None
+    ]
+    if skewed := [(stage, skew) for stage, skew in skews if len(stage.state) > 1 and has_large_partition(skew)]:
+        skews = sorted(skewed, key=lambda entry: (not entry[0].running, -entry[0].run_ms))
+    return skews[0][1] if skews else None
+
+
+def _stage_skew(job: JobRecord, stage: StageRecord, sizes: PartitionSizes) -> JobSkew:
+    rows = sum(job.tally.of_stage(parent.spec.name).rows for parent in job.shuffle_parents(stage))
+    largest = [_shown_partition(stage, sizes, partition) for partition in sizes.largest(SHOWN_MAX)]
+    rows_min = max(_HEAVY_ROWS_MIN, rows // _HEAVY_KEY_DIVISOR)
+    keys = [HeavyKey(key, count) for key, count in sizes.largest_keys(SHOWN_MAX) if count >= rows_min]
+    return JobSkew(sizes.median_partition_bytes(stage.partitions), largest, keys, stage.spec.name)
 
 
 def _shown_partition(stage: StageRecord, sizes: PartitionSizes, partition: int) -> ShownPartition:

@@ -231,6 +231,23 @@ def test_sampled_and_spread_rows_survive_a_kill_and_resume(tmp_path: Path) -> No
     assert found == [row["id"] for row in sample.collect(inline=True) if row["id"] >= 400]
 
 
+def test_status_names_a_composite_hot_key(tmp_path: Path) -> None:
+    sales = [{"country": "DE", "shop": 7 if id % 8 else id, "id": id} for id in range(4000)]
+    key = ["country", "shop"]
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
+        for source in (jr.from_items(sales), jr.from_arrow(pa.Table.from_pylist(sales))):
+            for skewed in (
+                source.distinct("id").groupby(key).map_groups(lambda key, rows: [{"n": len(list(rows))}]),
+                source.with_columns(previous=c("id").shift().over(key, order_by="id")),
+                source.join(source.limit(1).select(*key), on=key, how="outer"),
+                source.groupby(key).aggregate(ids=jr.Collect("id")),
+            ):
+                result = skewed.write_json(tmp_path / "out", mode="overwrite", cluster=cluster.directory, reducers=3)
+                assert result.status.skew is not None
+                hottest = result.status.skew.keys[0]
+                assert (hottest.key, hottest.rows) == ("('DE', 7)", pytest.approx(3500, rel=0.2))
+
+
 def test_status_names_functions_and_masters_find_a_misspelled_field(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Sale:

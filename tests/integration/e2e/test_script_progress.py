@@ -12,7 +12,7 @@ import os, sys, time
 import jobrunner as jr
 
 def invert(number):
-    while number == 9 and not os.path.exists("seen"):
+    while number == 8 and not os.path.exists("seen"):
         time.sleep(0.05)
     time.sleep(0.15)
     return 1 / number
@@ -34,7 +34,7 @@ def test_script_shows_its_progress_unless_told_not_to(tmp_path: Path) -> None:
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=device) as script:
         os.close(device)
         try:
-            while not re.search(rb"9 records, [\d.]+/s, 1 bad record, about \d+ s left", shown):
+            while not re.search(rb"8 records, [\d.]+/s, 1 bad record, about \d+ s left", shown):
                 shown += os.read(terminal, 10_000)
         finally:
             (tmp_path / "seen").touch()

@@ -251,3 +251,4 @@ def test_rate_and_time_left_ignore_reused_tasks() -> None:
     status = msgspec.structs.replace(status_of(JobState.RUNNING), counters={"input.bad_records": 2})
     stage = msgspec.structs.replace(status.stages[-1], tasks=20, done=12, reused=8, running=2, input_rows=1200)
     assert throughput_text(status, stage, 10) == "1,200 records, 40.0/s, 2 bad records, about 20 s left"
+    assert "left" not in throughput_text(status, msgspec.structs.replace(stage, done=19, running=1), 10)

@@ -130,3 +130,10 @@ def test_function_is_not_blamed_for_the_installation(install_s: float, kind: str
     status = job(replace(MAP, functions=(FunctionSeconds("map", "f", 30.0),)))
     status.phases["map"]["install"] = PhaseTotals(install_s, None)
     assert [advice.kind for advice in advise(status)] == [kind]
+
+
+def test_function_with_one_large_task_needs_no_more_slots() -> None:
+    functions = (FunctionSeconds("map", "f", 3.0),)
+    assert "more slots" in texts(job(reduces=replace(REDUCE, functions=functions), skew=skew(200)), REDUCING)
+    assert "more slots" not in texts(job(reduces=replace(REDUCE, functions=functions), skew=skew(900)), REDUCING)
+    assert "repartition()" in texts(job(replace(MAP, functions=functions)), Timeline(runs=MAPS + LONG))

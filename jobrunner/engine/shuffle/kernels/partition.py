@@ -299,7 +299,7 @@ class HeavyHitters:
             size = min(size, 1 + _TRACKED_BYTES_MAX * rows // (keys.bytes + 1))
 
         # A slice would keep all of `keys` in memory.
-        chosen = keys.take(number_column(_sample_rows(rows, size)))
+        chosen = keys.take(number_column(sample_rows(rows, size)))
         sample = encode(chosen)
         self._rows += rows
         self._sampled += size
@@ -322,7 +322,9 @@ class HeavyHitters:
         frequent = [(-rows, encoded[index], index) for index, rows in enumerate(counts) if rows > rows_min]
         indices = [index for _, _, index in nsmallest(KEYS_MAX, frequent)]
         heaviest = keys.take(number_column(np.array(indices, np.int64))).to_list()
-        return tuple(KeyWeight(_label(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True))
+        return tuple(
+            KeyWeight(key_label(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True)
+        )
 
     def _add_sample(self, keys: KeyColumns, weights: np.ndarray) -> None:
         self._keys.append(keys)
@@ -347,14 +349,14 @@ class HeavyHitters:
         self._pending_bytes = 0
 
 
-def _sample_rows(rows: int, size: int) -> Integers:
+def sample_rows(rows: int, size: int) -> Integers:
     """Choose `size` of `rows` row indices: one from each of `size` equal intervals, with deterministic jitter."""
     steps = np.arange(size, dtype=np.int64)
     jitter = (steps * 2_654_435_761 >> 7) % (rows // size)  # Knuth's multiplicative hash.
     return steps * rows // size + jitter
 
 
-def _label(key: object) -> str:
+def key_label(key: object) -> str:
     try:
         text = repr(key)
     except ValueError:

@@ -8,8 +8,8 @@ column once for a whole chunk, so a further partition costs little more than sli
 """
 
 import hashlib
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -24,7 +24,7 @@ from jobrunner.engine.shuffle.files.runs import write_partition
 from jobrunner.engine.shuffle.kernels.batches import BatchDigest, cut_batch, take_rows
 from jobrunner.engine.shuffle.map_side.writer import BlockSummary
 from jobrunner.engine.shuffle.timing import phase
-from jobrunner.protocol.values import Weights, heaviest_partitions
+from jobrunner.protocol.values import KEYS_MAX, KeyWeight, Weights, heaviest_partitions
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.notes import TallyFunction, empty_tally
@@ -74,7 +74,9 @@ class BatchWriter:
         header_partitions: int = 0,
         plan: ShufflePlan,
         progress: Callable[[], None],
+        hot_keys: Mapping[str, int] = {},
     ) -> None:
+        self._hot_keys = hot_keys  # Their numbers of rows, which the stage's function counts until `finish`.
         self._spill_path = scratch_dir / "batches.spill"
         self._path = path
         self._attempt = attempt
@@ -226,7 +228,8 @@ class BatchWriter:
                 file.end(rows)
 
             ordinary = slice(self._row_partitions)
-            weights = Weights(heaviest_partitions(file.lengths[ordinary], file.rows[ordinary]))
+            keys = tuple(KeyWeight(*entry) for entry in Counter(self._hot_keys).most_common(KEYS_MAX))
+            weights = Weights(heaviest_partitions(file.lengths[ordinary], file.rows[ordinary]), keys)
             for batches in side_partitions:
                 write_partition(file, batches, self._plan)
 
