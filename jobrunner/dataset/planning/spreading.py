@@ -1,22 +1,26 @@
 """The rules that give more tasks to few rows that cause much work: for expensive functions, and for joins."""
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+
+import msgspec
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, unwrapped
-from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.source_kinds import MemorySource, scan_listing_of, scan_work_of, urls_or_default
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.values.items import Items
+from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.dataset import nodes
 from jobrunner.dataset.plan import Key, Node, is_limit, topological
-from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.estimates import Estimates, local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.splits import plan_splits
 from jobrunner.engine.planner.task_goals import SplitRequest
@@ -36,6 +40,7 @@ _TASK_RECORDS = 1 << 15
 _JOIN_TASKS_MIN = 8  # Few joins come near their bound, so a lower one does not count.
 _JOIN_ROWS_MAX = 1 << 24
 _SAMPLED_ROWS = 4_096
+_SAMPLED_BYTES = 1 << 17
 
 
 def nodes_to_spread(plan: ResolvedPlan) -> set[Node]:
@@ -149,7 +154,7 @@ def useful_tasks(plan: ResolvedPlan, node: Node, estimates: Estimates) -> int:
 
 
 def _looks_unique(plan: ResolvedPlan, node: Node, key: Key) -> bool:
-    """Return whether a key's columns come from a grouping by them, or from a scan that starts without duplicates."""
+    """Return whether a key's columns come from a grouping by them, or from a source that starts without duplicates."""
     names = set(key.names) if key.columns and not key.expressions else set()
     while names and node.inputs:
         for edge in plan.edges(node):
@@ -164,17 +169,29 @@ def _looks_unique(plan: ResolvedPlan, node: Node, key: Key) -> bool:
             return copies.issuperset(edge.use.key.columns)
         node, names = edge.source, copies
 
-    if not names or node not in plan.scans:
-        return False
-    return _starts_with_unique_rows(plan.scans[node].narrow(sorted(names), ()))
-
-
-def _starts_with_unique_rows(source: PrunedSource) -> bool:
-    from jobrunner.dataset.tables.keys import row_hashes  # Lazy, because it imports pyarrow.
-
     # The job reads the same rows, and reports their errors.
     with suppress(Exception):
-        for batch in islice(source.read(), 1) if source.is_cheap_to_repeat else ():
-            hashes = row_hashes(batch[:_SAMPLED_ROWS], batch.schema.names, seed=0).tolist()
-            return len(set(hashes)) == len(hashes)
+        if names and isinstance(node, nodes.ReadNode):
+            keys = _first_keys(plan, node, sorted(names))
+            return 0 < len(set(keys)) == len(keys)
     return False
+
+
+def _first_keys(plan: ResolvedPlan, node: nodes.ReadNode, names: Sequence[str]) -> Sequence[Hashable]:
+    """Return the keys of a source's first rows, or their hashes. Return none if that would run a query or user code."""
+    format = input_format(node.source.format)
+    files = local_files(node.source, node.incremental) if is_built_in(format) else ()
+    if node in plan.scans:
+        from jobrunner.dataset.tables.keys import row_hashes  # Lazy, because it imports pyarrow.
+
+        source = plan.scans[node].narrow(names, ())
+        batch = next(source.read(), None) if files or source.is_cheap_to_repeat else None
+        return [] if batch is None else list(row_hashes(batch[:_SAMPLED_ROWS], names).tolist())
+
+    rows = []
+    if isinstance(format, Items):
+        rows = list(format.items[:_SAMPLED_ROWS])
+    elif isinstance(format, JsonLines) and files:
+        whole_lines, _, _ = read_head(files[0].url, _SAMPLED_BYTES).rpartition(b"\n")
+        rows = msgspec.json.Decoder().decode_lines(whole_lines)
+    return [tuple(map(row.get, names)) for row in rows if type(row) is dict]

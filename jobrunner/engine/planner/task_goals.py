@@ -3,7 +3,7 @@
 `mappers` is given                    RequiredTasks   that many tasks, shared by the inputs
 an expensive function                 RequiredTasks   ten for each slot, so that an interruption loses little work
 `items=` or Files()                   RequiredTasks   a multiple of the slot count, even for a small input
-a small input with `useful_tasks`     RequiredTasks   that many, up to one for each slot
+a small input with `useful_tasks`     RequiredTasks   that many, up to two for each slot
 a dataset's Parquet files             PreferredTasks  a multiple of the slot count, if each task has enough to read
 less than one split for each slot     PreferredTasks  one for each slot, if each task has enough to read
 otherwise                             SplitBySize     one for each `input.split_bytes` (see `counts.py`)
@@ -32,6 +32,9 @@ _SPLIT_FACTOR_MAX = 4
 
 # An interrupted run loses one task per slot, which is then a tenth of the work.
 _SMALL_SPLITS_PER_SLOT = 10
+
+# Where the work does not follow the bytes, a second task for each slot evens it out.
+_UNEVEN_TASKS_PER_SLOT = 2
 
 # Each split may write a file, so a large cluster gets fewer splits per slot.
 _SMALL_SPLITS_MAX = 1_000
@@ -144,9 +147,9 @@ class GoalChooser:
             return RequiredTasks(max(1, round(file_tasks * input_bytes / self._job_bytes)))
         tasks_min = request.tasks_min(workload, input_bytes)
         if tasks_min is None:
-            useful_tasks = 0 if request.has_custom_split_bytes else request.limit_to_slots(workload.useful_tasks)
-            if useful_tasks > max(1, input_bytes // TASK_BYTES_MIN):
-                return RequiredTasks(useful_tasks)
+            useful_slots = 0 if request.has_custom_split_bytes else request.limit_to_slots(workload.useful_tasks)
+            if useful_slots > max(1, input_bytes // TASK_BYTES_MIN):
+                return RequiredTasks(min(workload.useful_tasks, _UNEVEN_TASKS_PER_SLOT * useful_slots))
             return self._choose_for_idle_slots(files, workload, input_bytes)
         if request.mappers:
             # All files are empty, so the inputs get equal shares.

@@ -192,9 +192,11 @@ def test_whole_files_can_be_read_after_a_filter(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("format", "rows", "group", "broadcast", "tasks"),
     [
-        ("parquet", 4000, 10, None, 4),
+        ("parquet", 4000, 10, None, 8),
         ("parquet", 4000, 10, False, 4),
         ("json", 1000, 10, None, 4),
+        ("json", 1000, 1, None, 1),
+        ("csv", 4000, 1, None, 1),
         ("parquet", 4000, 1, None, 1),
         ("parquet", 100, 10, None, 1),
     ],
