@@ -304,8 +304,10 @@ class HeavyHitters:
         self._rows += rows
         self._sampled += size
         self._add_sample(sample, np.full(size, rows / size))
-        if self._pending_rows >= _PENDING_ROWS_MAX or self._pending_bytes >= _PENDING_BYTES_MAX:
-            self._aggregate()
+
+    def add_repeats(self, key: KeyColumns, rows: int) -> None:
+        """Count further rows for a single key."""
+        self._add_sample(key, np.full(1, float(rows)))
 
     def heaviest(self) -> tuple[KeyWeight, ...]:
         """Return up to KEYS_MAX keys, most frequent first, omitting those too rare to estimate."""
@@ -331,6 +333,8 @@ class HeavyHitters:
         self._weights.append(weights)
         self._pending_rows += len(keys)
         self._pending_bytes += keys.bytes
+        if self._pending_rows >= _PENDING_ROWS_MAX or self._pending_bytes >= _PENDING_BYTES_MAX:
+            self._aggregate()
 
     def _aggregate(self) -> None:
         if not self._keys:

@@ -13,7 +13,7 @@ again when they are spilled or merged.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, compress
 from operator import itemgetter, not_
 from typing import Any
@@ -26,10 +26,11 @@ from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue, Count, Distinct
 from jobrunner.engine.functions.user_function import BadPair, UserFunction, prepare_function
-from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
+from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, key_columns, keys_of, make_rows
 from jobrunner.engine.shuffle.kernels.fold import fold_rows, kernel_for, with_first_originals
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, sorted_values
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
+from jobrunner.engine.shuffle.kernels.partition import HeavyHitters
 from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.engine.shuffle.map_side.batch_rows import CountedKeys, column_keys, distinct_values, rows_of
 from jobrunner.engine.shuffle.map_side.buffer import DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
@@ -81,10 +82,10 @@ class NullCombiner:
         """The buffer for the next pairs."""
         return self._buffer
 
-    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
-        """Empty the buffer and return its combined rows. `sample` receives the keys. Raises BadValue, TaskError."""
+    def flush(self, heavy_hitters: HeavyHitters) -> Iterable[pa.RecordBatch]:
+        """Empty the buffer, count its keys, and return its combined rows. Raises BadValue, TaskError."""
         keys, values = self._buffer.take()
-        sample(keys)
+        heavy_hitters.add(keys)
         return self.combine(keys, values)
 
     def run_setup(self) -> Iterable[pa.RecordBatch]:
@@ -223,21 +224,27 @@ class FunctionCombiner(NullCombiner):
     def run_setup(self) -> Iterable[pa.RecordBatch]:
         return self._rows_from(self._function.run_setup)
 
-    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
+    def flush(self, heavy_hitters: HeavyHitters) -> Iterable[pa.RecordBatch]:
         if not self._groups.rows:
-            yield from super().flush(sample)
+            yield from super().flush(heavy_hitters)
             return
 
         self._rows_in += self._groups.rows
-        for rows in self._rows_from(self._combine_groups):
+        for rows in self._rows_from(lambda: self._combine_groups(heavy_hitters)):
             self._rows_out += len(rows)
-            sample(keys_of(rows))
+            heavy_hitters.add(keys_of(rows))
             yield rows
 
-    def _combine_groups(self) -> Iterator[object]:
+    def _combine_groups(self, heavy_hitters: HeavyHitters) -> Iterator[object]:
         keys, lists = self._groups.take()
+
+        # The largest group may become a single row that is just as large, as with Collect().
+        sizes = list(map(len, lists))
+        with suppress(UnsupportedKey):
+            heavy_hitters.add_repeats(key_columns([keys[sizes.index(max(sizes))]]), max(sizes) - 1)
+
         uncombined_pairs: Iterable[tuple[object, object]] = ()
-        is_single = [len(values) == 1 for values in lists]
+        is_single = [size == 1 for size in sizes]
         if is_single.count(True) > _SINGLE_VALUE_KEYS_MAX:
             single_values = map(itemgetter(0), compress(lists, is_single))
             uncombined_pairs = zip(compress(keys, is_single), single_values, strict=True)

@@ -233,7 +233,7 @@ class MapOutputWriter:
         if not self._buffer.rows:
             return
         with phase(self._flush_phase):
-            combined = self._combiner.flush(self._heavy_hitters.add)
+            combined = self._combiner.flush(self._heavy_hitters)
         self._accumulate(phased(self._flush_phase, combined))
 
     def _accumulate(self, batches: Iterable[pa.RecordBatch]) -> None:

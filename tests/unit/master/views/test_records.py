@@ -114,6 +114,10 @@ def test_eta_is_estimated_once_enough_tasks_have_finished(cluster: FakeCluster) 
     low, high = time_left(job, 2) or (0, 0)
     assert 18_000 < low < 21_000 < high < 30_000
 
+    stage.done += stage.open_count
+    assert stage.running
+    assert time_left(job, 2) is None
+
 
 def test_time_left_is_unknown_before_stage_starts(cluster: FakeCluster) -> None:  # noqa: F811
     """There are no run times for that stage yet."""
