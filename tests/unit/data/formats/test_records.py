@@ -41,7 +41,7 @@ def test_any_column_names_become_keys(names: list[str]) -> None:
     assert dicts_of(names, list(zip(*rows, strict=True))) == [dict(zip(names, row, strict=True)) for row in rows]
 
 
-@pytest.mark.parametrize("bad", [b"{} {}\n", b'{"a":\n{}}\n{}{}\n', b'{"a":{}\n}\n{}{}\n', b'{"a":"}\n{"}{}\n'])
+@pytest.mark.parametrize("bad", [b"{} 1\n", b'{"a":\n{}}\n{}{}\n', b'{"a":{}\n}\n{}{}\n', b'{"a":"}\n{"}{}\n'])
 def test_json_values_that_span_or_share_lines_are_rejected(tmp_path: Path, bad: bytes) -> None:
     with pytest.raises(BadInput, match="the line at byte 4: "):
         read(tmp_path / "in", JsonLines(), b"{}\r\n" + bad)
