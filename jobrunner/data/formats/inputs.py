@@ -380,6 +380,14 @@ class TableScan:
         """Plan to read these columns. There may be none, and the batches must then still have the right lengths."""
         raise NotImplementedError
 
+    def with_pruned_structs(self, types: Mapping[str, pa.DataType]) -> TableScan:
+        """Return a scan that may skip the nested fields that a dataset does not use. By default, return this one.
+
+        `types` has the types of some columns, in which those fields have the null type. A scan that skips them must
+        have these types in its `schema` and in its batches.
+        """
+        return self
+
 
 class DataSource:
     """How a format is read. A subclass implements `scan` and `read_split`.

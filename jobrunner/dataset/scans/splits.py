@@ -1,6 +1,7 @@
 """The scan of a source that plans its own splits, such as a table, a database or `from_arrow`."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from copy import copy
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -40,6 +41,12 @@ class _SplitScan(Scan):
         self._urls = tuple(urls)
         self._format = format
         self._context = context
+
+    def with_pruned_structs(self, types: Mapping[str, pa.DataType]) -> Scan:
+        scan = copy(self)
+        scan._scan = self._scan.with_pruned_structs(types)
+        scan.schema = plain_schema(scan._scan.schema)
+        return scan
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))

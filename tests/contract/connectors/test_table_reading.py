@@ -209,6 +209,32 @@ def test_iceberg_schema_evolution_follows_field_ids(iceberg: Lake) -> None:
     assert iceberg.read() == [{"c": 1, "s": {"y": 1, "x": None}, "b": None}]
 
 
+def test_pruned_struct_follows_field_ids(iceberg: Lake) -> None:
+    append(iceberg, pa.table({"s": [{"a": 1, "x": 2, "items": [{"p": 3}, {"p": 4}]}, None]}))
+    iceberg.table().update_schema().rename_column("s.x", "y").commit()
+    with iceberg.table().update_schema() as update:
+        update.add_column(("s", "x"), LongType()).add_column(("s", "items", "element", "q"), LongType())
+
+    items = jr.read(iceberg.name, iceberg.format()).unnest("s").explode("items").unnest("items")
+    assert items.select("x", "y", "q").collect(inline=True) == [{"x": None, "y": 2, "q": None}] * 2
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_unused_nested_field_is_not_read(kind: str, tmp_path: Path) -> None:
+    lake = Lake(kind, tmp_path)
+    lake.write([{"s": {"body": "text", "items": [{"x": 1, "y": 2}]}}])
+    (path,) = Path(lake.location).rglob("*.parquet")
+    body = pq.read_metadata(path).row_group(0).column(0)
+    with path.open("r+b") as file:
+        file.seek(body.data_page_offset)
+        file.write(bytes(8))
+
+    rows = jr.read(lake.name, lake.format()).unnest("s")
+    assert rows.explode("items").unnest("items").select("y").collect(inline=True) == [{"y": 2}]
+    with pytest.raises(jr.JobrunnerError, match=path.name):
+        rows.select("body").collect(inline=True)
+
+
 def test_iceberg_file_without_ids_uses_the_name_mapping(iceberg: Lake, tmp_path: Path) -> None:
     append(iceberg, pa.table({"a": [1]}))
     pq.write_table(pa.table({"a": [2]}), tmp_path / "plain.parquet")

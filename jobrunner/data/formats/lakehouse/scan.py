@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, text_scalar
 from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
-from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, with_fields
+from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, is_list, with_fields
 from jobrunner.data.formats.inputs import InputSplit, ReadContext, count_skipped_files, planning_of
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, map_fields
@@ -252,7 +252,8 @@ def _prefetch(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: 
         source = open_parquet(stream)
         names = stored_names(file, fields, source.schema_arrow)
         rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
-        RowGroupReader(stream, source, list(names.values())).prefetch(rows_by_group)
+        wanted = _wanted_types(fields, names, source.schema_arrow)
+        RowGroupReader(stream, source, list(names.values()), wanted=wanted).prefetch(rows_by_group)
 
 
 def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
@@ -269,7 +270,8 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
         rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
         # These may stay dictionary-encoded.
         encoded = [names[name] for name in hints.encoded if name in names]
-        reader = RowGroupReader(stream, source, list(names.values()), encoded)
+        wanted = _wanted_types(fields, names, source.schema_arrow)
+        reader = RowGroupReader(stream, source, list(names.values()), encoded, wanted=wanted)
 
         for row, batch in _batches(reader, source, rows_by_group):
             columns = []
@@ -292,6 +294,37 @@ def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) 
         if field.name not in file.constants and (number := _find_field(field, stored_fields)) is not None:
             names[field.name] = stored_fields[number].name
     return names
+
+
+def _wanted_types(fields: Sequence[pa.Field], names: dict[str, str], stored: pa.Schema) -> dict[str, pa.DataType]:
+    """Return the types in which to read a file's columns that have unused fields. `names` are their `stored_names`."""
+    pruned = {names[field.name]: field for field in fields if field.name in names and _has_unused_fields(field)}
+    return {name: _wanted_type(stored.field(name).type, field.type) for name, field in pruned.items()}
+
+
+def _has_unused_fields(field: pa.Field) -> bool:
+    return bool(field.type.num_fields) and contains_type(field.type, pa.types.is_null)
+
+
+def _wanted_type(stored: pa.DataType, pruned: pa.DataType) -> pa.DataType:
+    """Give the fields of a table's `pruned` type the names that they have in a file."""
+    if is_list(stored) and is_list(pruned):
+        return pa.list_(_wanted_type(stored.value_type, pruned.value_type))
+    if not (pa.types.is_struct(stored) and pa.types.is_struct(pruned)):
+        return pruned
+
+    types = {field.name: pa.null() for field in stored}
+    is_incomplete = False
+    for field in pruned:
+        if (number := _find_field(field, list(stored))) is not None:
+            types[stored[number].name] = _wanted_type(stored[number].type, field.type)
+        elif field.type != pa.null():
+            is_incomplete = True
+
+    # If the file lacks a used field, another one must tell which structs are null, and how long their lists are.
+    if is_incomplete:
+        types[stored[0].name] = stored[0].type
+    return pa.struct(types)
 
 
 def _batches(
@@ -406,7 +439,10 @@ def _find_field(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
 
 def _table_column(array: pa.Array, field: pa.Field) -> pa.Array:
     """Convert a file's column to the table's type. Raises ValueError if that would alter a value."""
-    return conform(_with_table_names(array, field), _without_annotations(field).type, field.name, is_stored=True)
+    target = _without_annotations(field).type
+    return conform(
+        _with_table_names(array, field), target, field.name, is_stored=True, prunes=_has_unused_fields(field)
+    )
 
 
 def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
@@ -419,7 +455,7 @@ def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
         number = _find_field(child, children(array.type)) if pa.types.is_struct(array.type) else position
         if number is not None:
             renamed[child.name] = _with_table_names(arrays[number], child)
-        elif _default_value(child) is not None:
+        elif child.type != pa.null() and _default_value(child) is not None:
             renamed[child.name] = _constant_column(_default_value(child), child.type, len(array))
     kind = with_fields(array.type, [pa.field(name, child.type) for name, child in renamed.items()])
     return with_child_arrays(array, kind, list(renamed.values()))

@@ -1,12 +1,14 @@
 """The scan of Delta and Iceberg tables. Filters skip files by the table's statistics, and row groups by the footers."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from functools import partial
 from itertools import compress, islice
 
 import pyarrow as pa
 from msgspec.structs import replace
 
+from jobrunner.data.columns.types import is_list, with_fields
 from jobrunner.data.formats.inputs import (
     InputSplit,
     ReadContext,
@@ -144,12 +146,19 @@ class LakehouseScan(TableScan):
         self.schema = unified_schema((table.address.name, table.schema) for table in tables)
         self._tables = tables
         self._is_latest = is_latest
+        self._pruned_types: Mapping[str, pa.DataType] = {}
+
+    def with_pruned_structs(self, types: Mapping[str, pa.DataType]) -> TableScan:
+        scan = copy(self)
+        scan.schema = pa.schema([field.with_type(types.get(field.name, field.type)) for field in self.schema])
+        scan._pruned_types = types
+        return scan
 
     def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
         chosen = {table: table.select_files(filter) for table in self._tables}
         files = sum(map(len, chosen.values()))
         return ScanSelection(
-            splits=partial(_splits, columns, chosen),
+            splits=partial(_splits, columns, self._pruned_types, chosen),
             snapshots=[table.snapshot for table in self._tables if self._is_latest],
             measure=partial(_measure, columns, chosen),
             files=files,
@@ -159,13 +168,28 @@ class LakehouseScan(TableScan):
         )
 
 
+def _pruned_field(field: pa.Field, pruned: pa.DataType) -> pa.Field:
+    """Give the null type to the parts of a table's field that have it in `pruned`, and keep all annotations."""
+    if pa.types.is_struct(field.type) and pa.types.is_struct(pruned):
+        children = [_pruned_field(child, pruned[child.name].type) for child in field.type]
+    elif is_list(field.type) and is_list(pruned):
+        children = [_pruned_field(field.type.value_field, pruned.value_type)]
+    else:
+        return field.with_nullable(True).with_type(pruned) if pruned == pa.null() else field
+    return field.with_type(with_fields(field.type, children))
+
+
 def _splits(
-    columns: Sequence[str], chosen: dict[ScannedTable, list[ScanFile]], context: ReadContext
+    columns: Sequence[str],
+    pruned_types: Mapping[str, pa.DataType],
+    chosen: dict[ScannedTable, list[ScanFile]],
+    context: ReadContext,
 ) -> Iterator[InputSplit]:
     scan_tasks = planning_of(context).scan_tasks
     for table, files in chosen.items():
         fields = [field for field in table.scan.stored_schema if field.name in columns]
-        scan = snapshots.make_scan(fields, files)
+        pruned = [_pruned_field(field, pruned_types.get(field.name, field.type)) for field in fields]
+        scan = snapshots.make_scan(pruned, files)
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
         # Whether several tasks may share a row group.

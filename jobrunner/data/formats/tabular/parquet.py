@@ -301,9 +301,7 @@ class ParquetReader(ColumnarReader):
         types = types_of(source)
         columns = self._source.columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
         encoded = planning_of(self._range.context).hints.encoded
-        # Only a whole column can get its logical type back.
-        wanted = {name: data_type for name, data_type in self._pruned_types.items() if name not in types.restored}
-        groups = RowGroupReader(self._stream, source, columns, encoded, wanted=wanted)
+        groups = RowGroupReader(self._stream, source, columns, encoded, wanted=self._pruned_types)
         head_bytes = 0
         # Also prefetch the bytes that are searched for signs of concatenated files.
         if not self._range.start:

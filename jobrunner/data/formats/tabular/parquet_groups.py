@@ -89,7 +89,6 @@ class RowGroupReader:
     ) -> None:
         self._stream = stream
         self._source = source
-        self._columns = columns
         self._encoded = encoded
         self._probed_row_bytes: int | None = None
         schema = source.schema_arrow
@@ -97,12 +96,14 @@ class RowGroupReader:
         names = set(schema.names if columns is None else columns)
         self.leaves = [index for index, path in enumerate(paths) if path[0] in names]
 
-        # pyarrow selects nested fields by their dotted paths, which a dot in a name would make ambiguous.
-        if wanted and not any("." in name for path in paths for name in path):
+        if wanted:
             masks = [_wanted_leaves(field, wanted.get(field.name, field.type)) for field in schema]
             is_wanted = [is_read or not any(mask) for mask in masks for is_read in mask]
             self.leaves = [leaf for leaf in self.leaves if is_wanted[leaf]]
-            self._columns = [source.schema.column(leaf).path for leaf in self.leaves]
+
+        # The batches have their columns in the order of the leaves.
+        positions = {name: position for position, name in enumerate(columns or ())}
+        self._ordered_leaves = sorted(self.leaves, key=lambda leaf: positions.get(paths[leaf][0], 0))
 
         byte_strings = (pa.string(), pa.binary(), pa.large_string(), pa.large_binary())
         texts = {field.name: field for field in schema if field.type in byte_strings}
@@ -151,11 +152,15 @@ class RowGroupReader:
         rows_max = -(-group.num_rows // batch_count)
         batch_rows = max(1, min(_ENCODED_BATCH_ROWS if dictionary_leaves else rows, rows_max))
 
-        for batch in source.iter_batches(batch_rows, [number], self._columns, use_threads=False):
+        for batch in self._batches(source, number, rows=batch_rows):
             if dictionary_leaves:
                 yield from self._decode_slices(batch, [self._text_fields[leaf] for leaf in dictionary_leaves], rows)
             else:
                 yield batch
+
+    def _batches(self, source: pq.ParquetFile, number: int, *, rows: int) -> Iterator[pa.RecordBatch]:
+        # `ParquetFile` itself selects nested fields by their dotted paths, which a dot in a name makes ambiguous.
+        yield from source.reader.iter_batches(rows, [number], column_indices=self._ordered_leaves, use_threads=False)
 
     def _decode_slices(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
         """Yield slices of at most `rows` rows, whose dictionary columns `fields` fit in memory once decoded."""
@@ -186,7 +191,7 @@ class RowGroupReader:
     def _probe_row_bytes(self, number: int) -> int:
         """Return the mean size of the first rows of a row group."""
         source = open_parquet(self._stream, self._source.metadata, buffer_bytes=_PROBE_BUFFER_BYTES)
-        for batch in source.iter_batches(_PROBED_ROWS, [number], self._columns, use_threads=False):
+        for batch in self._batches(source, number, rows=_PROBED_ROWS):
             return int(batch.nbytes // len(batch))
         return 0
 

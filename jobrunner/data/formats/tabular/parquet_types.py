@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from jobrunner.data.formats.lazy_imports import pa, pq
+from jobrunner.data.formats.lazy_imports import arrow_types, pa, pq
 from jobrunner.data.formats.tabular.columnar import VARIANT, has_variant
 
 if TYPE_CHECKING:
@@ -57,11 +57,26 @@ class ParquetTypes:
         if self.restored.keys().isdisjoint(batch.schema.names):
             return batch
         columns = [
-            column.view(self.restored[name]) if name in self.restored else column
+            column.view(_without_unread(self.restored[name], column.type)) if name in self.restored else column
             for name, column in zip(batch.schema.names, batch.columns, strict=True)
         ]
         fields = [field.with_type(column.type) for field, column in zip(batch.schema, columns, strict=True)]
         return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
+
+
+def _without_unread(declared: pa.DataType, read: pa.DataType) -> pa.DataType:
+    """Return the `declared` type of a column, with only the nested fields that were `read`."""
+    if pa.types.is_struct(read):
+        fields = list(declared) if declared.num_fields == read.num_fields else [declared[field.name] for field in read]
+    elif pa.types.is_list(read):
+        fields = [declared.value_field]
+    else:
+        return declared if pa.types.is_map(read) or not read.num_fields else read
+
+    pairs = zip(fields, arrow_types.children(read), strict=True)
+    return arrow_types.with_fields(
+        read, [field.with_type(_without_unread(field.type, other.type)) for field, other in pairs]
+    )
 
 
 _last_types_cache: list[tuple[object, ParquetTypes]] = []
