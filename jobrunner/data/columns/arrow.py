@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from functools import cache, lru_cache
 from itertools import repeat
+from operator import is_not
 from typing import Any, cast
 
 import numpy as np
@@ -178,8 +179,7 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
         joined = "".join(texts)
     except TypeError:
         # Some values are None.
-        missing = np.fromiter((value is None for value in values), bool, len(values))
-        valid = validity_bitmap(~missing)
+        valid = validity_bitmap(np.frombuffer(bytes(map(is_not, values, repeat(None))), bool))
         texts = [value or "" for value in values]
         joined = "".join(texts)
     data = joined.encode("utf-8", "surrogatepass")

@@ -30,6 +30,7 @@ else:
     key_encoding = LazyModule("jobrunner.engine.functions.keys")  # It imports pyarrow.
 
 
+_ENCODED_TOGETHER_MIN = 256  # Fewer values are faster to encode one at a time.
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _BUFFERED_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
 
@@ -200,6 +201,8 @@ class _SpillingDistinct(reducers.Distinct):
     def fold_values(self, values: list[object]) -> list[bytes]:
         keys = dict.fromkeys(values) if {str, int}.issuperset(map(type, values)) else map(as_shuffle_key, values)
         try:
+            if len(values) >= _ENCODED_TOGETHER_MIN:
+                return list(key_encoding.encode_keys(list(keys)).unique().to_pylist())
             return list(dict.fromkeys(map(key_encoding.encode_key, keys)))
         except key_encoding.UnsupportedKey as error:
             raise TypeError(str(error)) from error

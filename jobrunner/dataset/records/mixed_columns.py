@@ -123,7 +123,15 @@ class ValueColumn(MixedColumn):
 
     @cached_property
     def _simple_array(self) -> pa.Array | None:
-        return plain_array(self._values, set(map(type, self._values)) - {NoneType})
+        return plain_array(self._values, self.classes - {NoneType})
+
+    def output_array(self, name: str) -> pa.Array:
+        array = self._simple_array
+        return super().output_array(name) if array is None else array
+
+    @cached_property
+    def classes(self) -> set[type]:
+        return set(map(type, self._values))
 
     def take(self, rows: Integers) -> MixedColumn:
         converted = None if self._converted is None else self._converted.take(rows)
@@ -132,7 +140,7 @@ class ValueColumn(MixedColumn):
         return ValueColumn(list(map(self._values.__getitem__, rows.tolist())), converted)
 
     def copied(self) -> MixedColumn:
-        if IMMUTABLE.issuperset(map(type, self._values)):
+        if IMMUTABLE.issuperset(self.classes):
             return self
         return ValueColumn(list(map(copy_if_mutable, self._values)), self._converted)
 

@@ -7,7 +7,9 @@ The type is chosen for each batch, and the plan does not know it. Where batches 
 are pickled too. That loses nothing, so no value depends on its neighbours.
 """
 
+import struct
 from collections.abc import Sequence, Set
+from contextlib import suppress
 from functools import reduce
 from itertools import chain, compress, islice, repeat
 from operator import attrgetter, is_not
@@ -25,6 +27,7 @@ from jobrunner.data.columns.arrow import (
     offsets_of,
     python_values,
     struct_of,
+    text_column,
     validity,
 )
 from jobrunner.data.columns.object_reuse import IMMUTABLE
@@ -108,6 +111,14 @@ def are_field_names(names: Sequence[str]) -> bool:
 
 def plain_array(values: Sequence[Any], classes: Set[type]) -> pa.Array | None:
     """Convert None and values of these `classes` to one of `PLAIN_TYPES`, or return None if any would change."""
+    if classes == {str}:
+        with suppress(pa.ArrowCapacityError):
+            return text_column(values)
+    if classes == {int}:
+        # This is the fastest way, but it fails for None and for integers that are too large.
+        with suppress(struct.error):
+            return number_column(np.frombuffer(struct.pack(f"{len(values)}q", *values), np.int64))
+
     if classes == {Standard.datetime}:
         is_plain = not any(any(map(attrgetter(name), filter(None, values))) for name in ("tzinfo", "fold"))
     elif classes == {int}:
