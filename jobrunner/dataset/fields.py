@@ -46,7 +46,7 @@ class FieldReader:
         self.unseen = set(names)
         self._method = method
         self._place = f"{method}, in {'.'.join(parents)!r}" if parents else method
-        self._reported: set[str] = set()  # The names that this task has reported as missing.
+        self.reported: set[str] = set()  # The names that this task has reported as missing.
 
     def column(self, records: Sequence[Any], name: str, *, are_dicts: bool = False) -> list[object]:
         """Return a field of each record. Raises Fatal."""
@@ -81,8 +81,8 @@ class FieldReader:
             error = Fatal(f"{self._place}: {problem}; pass a function instead of a name")
             raise blame(error, record) from None
 
-        if name in self.unseen and name not in self._reported:
-            self._reported.add(name)
+        if name in self.unseen and name not in self.reported:
+            self.reported.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
             fail_provisionally(
                 missing_field_key(self._method, *self._parents, name),

@@ -74,7 +74,7 @@ def conform(
     prunes:    The values of fields that have the null type in `target` are dropped, instead of being an error.
     """
     data_type = column.type
-    if data_type == target and (is_stored or _allows_nulls(target)):
+    if data_type == target and (is_stored or allows_nulls(target)):
         return column
     try:
         if pa.types.is_null(data_type) or (prunes and pa.types.is_null(target)):
@@ -176,11 +176,11 @@ def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
     return array_of(np.frombuffer(data, "V16"), pa.binary(16), validity(texts))
 
 
-def _allows_nulls(data_type: pa.DataType) -> bool:
+def allows_nulls(data_type: pa.DataType) -> bool:
     if pa.types.is_run_end_encoded(data_type):
-        return _allows_nulls(data_type.value_type)
+        return allows_nulls(data_type.value_type)
     fields = [data_type.item_field] if pa.types.is_map(data_type) else children(data_type)
-    return all(field.nullable and _allows_nulls(field.type) for field in fields)
+    return all(field.nullable and allows_nulls(field.type) for field in fields)
 
 
 def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool, prunes: bool) -> pa.Array:

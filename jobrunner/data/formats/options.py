@@ -7,6 +7,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 from msgspec.structs import force_setattr, replace
 
+from jobrunner.data.formats.used_paths import UsedPath
 from jobrunner.support.errors import SpecError
 
 Format = TypeVar("Format")
@@ -30,6 +31,7 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     recorded_columns: tuple[str, ...] = ()  # CSV: the columns whose types earlier loads have settled.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
     joined_fields: tuple[str, ...] = ()  # Those of them that a joined table has, so no record needs to.
+    used_paths: tuple[UsedPath, ...] | None = None  # JSON: all other values may be incomplete.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records becomes a record batch, so it should be long.
     checked_columns: tuple[str, ...] | None = ()  # Delta, Iceberg: the columns that `checks=` reads (None: all).

@@ -200,7 +200,7 @@ def _last_operator(sink: Sink, branch: Branch, *, all_give_batches: bool, infers
     if branch.gives_batches and sink in on_batches:
         return on_batches[sink]
     if sink == "rows" and branch.gives_parsed_json:
-        return JsonToOutput()
+        return JsonToOutput(infers_types)
     if infers_types and branch.gives_chunks:
         return ChunksToOutput()
     return on_records[sink]

@@ -1,63 +1,87 @@
-"""Finding the fields of struct columns that nothing uses, so that a source need not read them.
+"""Finding the nested fields that a plan uses, so that its sources need not read the others.
 
-Such a field keeps its name, on which `unnest` and the suffixes of a join depend, but its values get the null type.
+In a columnar source, an unused field keeps its name, on which `unnest` and the suffixes of a join depend, but its
+values get the null type. A JSON reader receives the paths themselves.
 """
 
+import dataclasses
 from collections.abc import Iterator, Set
 
 from msgspec.structs import replace
 
+from jobrunner.client.job import Input
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.data.formats.options import with_hints
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.used_paths import WHOLE, PathStep, UsedPath, first_names, paths_inside
 from jobrunner.dataset.expressions.tree import Expression, field_path, operands_of, walk
-from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, RowSchema
+from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Lineage, RowSchema
+from jobrunner.dataset.nodes import reads_of
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, rewritten, trace_back
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.float_marks import FieldPath
 
-_WHOLE_ROWS: Set[FieldPath] = {()}
+_PRESENCE: Set[UsedPath] = {(PathStep.PRESENCE,)}
+
+# Without a schema, each `unnest` doubles the paths from which a column may come.
+_UNNESTED_PATHS_MAX = 2_000
 
 
 def prune_struct_fields(plan: ResolvedPlan) -> ResolvedPlan:
     """Let the sources skip the nested fields that no later node uses."""
-    if not any(data_type.num_fields for scan in plan.scans.values() for data_type in scan.schema.types):
+    json_sources: dict[Node, Input] = {
+        node: node.source for node in reads_of(plan.root) if type(node.source.format) is JsonLines
+    }
+    has_nested_types = any(data_type.num_fields for scan in plan.scans.values() for data_type in scan.schema.types)
+    if not (json_sources or has_nested_types):
         return plan
 
-    start = _WHOLE_ROWS if plan.needs_result else set()
+    start = WHOLE if plan.needs_result else set()
     used = trace_back(plan.root, start, lambda edge, paths: _used_in_input(plan, edge, paths), plan.row_schemas)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         copy = plan.with_inputs(node, inputs)
-        if node in plan.scans:
+        if node in json_sources and () not in used[node]:
+            paths = tuple(sorted(used[node], key=repr))
+            format = with_hints(json_sources[node].format, used_paths=paths)
+            copy = plan.copy(node, source=dataclasses.replace(json_sources[node], format=format))
+            if node in plan.scans:
+                plan.scans[copy] = plan.scans[node].with_used_paths(paths)
+        elif node in plan.scans:
             copy = plan.copy(node)
             types = plan.row_schemas[node].types
-            used_names = {name for path in used[node] for name in path[:1]}
-            pruned = {name: _pruned(types[name], _inside(used[node], name)) for name in used_names & types.keys()}
+            used_names = first_names(used[node]) & types.keys()
+            pruned = {name: _pruned(types[name], paths_inside(used[node], name)) for name in used_names}
             plan.scans[copy] = plan.scans[node].with_pruned_structs(pruned)
             plan.row_schemas[copy] = RowSchema.closed(plan.scans[copy].schema)
-        elif copy is not node:
+        elif copy is not node and has_nested_types:
             plan.row_schemas[copy] = copy.schema([plan.row_schemas[source] for source in inputs])
         return copy
 
     return replace(plan, root=rewritten(plan.root, rewrite))
 
 
-def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[FieldPath]) -> Set[FieldPath]:
+def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[UsedPath]) -> Set[UsedPath]:
     node, lineage = edge.node, edge.lineage
-    if EVERY_COLUMN in edge.use.columns or edge.use.role is InputRole.CHECKED or not plan.is_typed(node, *node.inputs):
-        return _WHOLE_ROWS
-    if () in used:
-        used = {(name,) for name in plan.row_schemas[node].types}
+    is_typed = plan.is_typed(node, *node.inputs)
+    loses_types = plan.is_typed(edge.source) and not is_typed and not edge.use.is_join_side
+    if EVERY_COLUMN in edge.use.columns or edge.use.role is InputRole.CHECKED or loses_types:
+        return WHOLE
 
-    paths = {
-        path for path in used if lineage.others and path[0] not in lineage.named and path[0] not in lineage.removed
-    }
+    if () in used and is_typed:
+        used = {(name,) for name in plan.row_schemas[node].types}
+    if (() in used and lineage.others) or (lineage.spread and len(used) > _UNNESTED_PATHS_MAX):
+        return WHOLE
+
+    paths = _passed_paths(lineage, used, is_typed=is_typed)
     for name, origin in lineage.named.items():
         start = field_path(origin.expression)
+        inner_paths = paths_inside(used, name)
         if node.row_count.splits_rows:
             # Even if no item is used, their number is.
-            paths.update(start + inner for inner in _inside(used, name) or _WHOLE_ROWS)
+            paths.update((*start, PathStep.ITEMS, *inner) for inner in inner_paths or _PRESENCE)
         elif start and origin.derivation in COPYING:
-            paths.update(start + inner for inner in _inside(used, name))
+            # Without a schema, only the records show whether the name of an unused result is misspelled.
+            paths.update(start + inner for inner in inner_paths or (() if is_typed else _PRESENCE))
         else:
             paths.update(_paths_in(origin.expression))
 
@@ -66,21 +90,40 @@ def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[FieldPath]) -> 
     return paths
 
 
-def _paths_in(expression: Expression) -> Iterator[FieldPath]:
+def _passed_paths(lineage: Lineage, used: Set[UsedPath], *, is_typed: bool) -> set[UsedPath]:
+    """Return the input's paths for the used columns that a node passes on without naming them."""
+    if lineage.others is None:
+        return set()
+
+    # Without a schema, a name that ends with a join's suffix may also be the field's own.
+    replaced = lineage.named if is_typed or not lineage.may_clash else {}
+    paths = {path for path in used if path[0] not in replaced and path[0] not in lineage.removed}
+    if lineage.suffix:
+        paths.update((name.removesuffix(lineage.suffix), *inner) for name, *inner in used if isinstance(name, str))
+
+    for struct in lineage.spread:
+        paths.update((struct, *path) for path in used)
+        paths.add((struct, PathStep.NAMES))
+    return paths
+
+
+def _paths_in(expression: Expression) -> Iterator[UsedPath]:
     """Return the paths of the columns and nested fields that an expression reads whole."""
     operands = (operand for part in walk(expression) if not field_path(part) for operand in operands_of(part))
     return filter(None, map(field_path, [expression, *operands]))
 
 
-def _inside(paths: Set[FieldPath], name: str) -> Set[FieldPath]:
-    return {path[1:] for path in paths if not path or path[0] == name}
-
-
-def _pruned(data_type: "pa.DataType", used: Set[FieldPath]) -> "pa.DataType":
+def _pruned(data_type: "pa.DataType", used: Set[UsedPath]) -> "pa.DataType":
     if () in used:
         return data_type
+
+    # A used value needs at least one of its parts, which tells whether it is null.
     if pa.types.is_struct(data_type):
-        return pa.struct({field.name: _pruned(field.type, _inside(used, field.name)) for field in data_type})
-    if arrow_types.is_list(data_type):
-        return arrow_types.with_fields(data_type, [pa.field("item", _pruned(data_type.value_type, used))])
+        inner = {field.name: paths_inside(used, field.name) for field in data_type}
+        if not used or any(inner.values()):
+            return pa.struct({field.name: _pruned(field.type, inner[field.name]) for field in data_type})
+    elif arrow_types.is_list(data_type):
+        item_paths = paths_inside(used, PathStep.ITEMS)
+        if not used or item_paths:
+            return arrow_types.with_fields(data_type, [pa.field("item", _pruned(data_type.value_type, item_paths))])
     return data_type if used else pa.null()

@@ -8,9 +8,9 @@ in a failure report are those of the input record that it came from.
 
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence, Set
-from functools import cache, lru_cache
+from functools import cache
 from itertools import chain, groupby, islice, repeat
-from operator import attrgetter, countOf, methodcaller, setitem
+from operator import countOf, methodcaller, setitem
 from types import NoneType
 from typing import Any, TypeVar
 
@@ -22,13 +22,14 @@ from msgspec.structs import replace
 from jobrunner.data.columns.arrow import Integers, struct_of
 from jobrunner.data.columns.object_reuse import CopiedRecords, item_bytes
 from jobrunner.data.columns.rows import shared_fields
-from jobrunner.data.formats.textual.jsonl import JsonStruct
+from jobrunner.data.formats.textual.json_shapes import JsonStruct
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.origins import mark_of_row, task_cursor
 from jobrunner.dataset.plan import Projection
 from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, PackedColumn, ValueColumn
+from jobrunner.dataset.records.pruned_columns import PrunedColumn
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.packing import are_field_names, packed, pickled, unpacked
 from jobrunner.engine.functions.context import task
@@ -38,8 +39,6 @@ _Error = TypeVar("_Error", bound=BaseException)
 
 _FIRST_CHUNK_ROWS = 16
 _CHUNK_ROWS_MAX = 4_096
-
-_struct_fields = lru_cache(msgspec.structs.fields)
 
 
 class Chunk(msgspec.Struct):
@@ -57,6 +56,11 @@ class Chunk(msgspec.Struct):
 
     def __len__(self) -> int:
         return len(self.records)
+
+    @property
+    def has_own_fields(self) -> bool:
+        """False if the records are empty dicts, so that all fields are computed."""
+        return not self.are_dicts or any(self.records)
 
     def column(self, name: str, reader: FieldReader) -> MixedColumn:
         """Return a field, and let `reader` report whether any record has it. Raises Fatal."""
@@ -78,7 +82,7 @@ class Chunk(msgspec.Struct):
 
         take = methodcaller("repeated" if has_repeats else "take", rows)
         return Chunk(
-            records=list(map(self.records.__getitem__, rows.tolist())),
+            records=list(map(self.records.__getitem__, rows.tolist())) if self.has_own_fields else [{}] * len(rows),
             numbers=self.numbers[rows],
             mark=self.mark,
             are_dicts=self.are_dicts,
@@ -94,7 +98,7 @@ class Chunk(msgspec.Struct):
             step = 1 + task().buffer_bytes // (1 + item_bytes(*self.take(most_repeated).rows()))
         return map(self.take, np.split(np.arange(len(self)), range(step, len(self), step)))
 
-    def exploded(self, name: str, lists: Sequence[Any]) -> Iterator["Chunk"]:
+    def exploded(self, name: str, lists: Sequence[Any], item_column: type[ValueColumn]) -> Iterator["Chunk"]:
         """Yield chunks with a row for each item of each row's list, which becomes the field `name`."""
         lengths = np.fromiter(map(len, lists), np.int64, len(lists))
         parents = np.repeat(np.arange(len(self)), lengths)
@@ -106,13 +110,13 @@ class Chunk(msgspec.Struct):
         for start in range(0, len(parents), _CHUNK_ROWS_MAX):
             chunk = others.take(parents[start : start + _CHUNK_ROWS_MAX])
             task().progress()
-            yield replace(chunk, computed=chunk.computed | {name: ValueColumn(list(islice(items, len(chunk))))})
+            yield replace(chunk, computed=chunk.computed | {name: item_column(list(islice(items, len(chunk))))})
 
     def reshaped(self, projection: Projection) -> "Chunk | None":
         """Drop, rename or unnest whole columns. Return None if the rows differ in their fields, or if names clash."""
         try:
             columns = _shared_fields(self.records) | self.computed
-            computed = projection.other_columns(columns, lambda _, column: _shared_fields(column.values()))
+            computed = projection.other_columns(columns, lambda _, column: _fields_of(column))
         except (_UnequalFields, ExpressionError):
             return None
         return Chunk([{}] * len(self), self.numbers, self.mark, computed=computed, are_dicts=True) if computed else None
@@ -129,7 +133,9 @@ class Chunk(msgspec.Struct):
         """Return the records as a packed column without nulls. Dicts keep only the fields `names`, if it is given."""
         columns = self.columns(names)
         if columns is not None and are_field_names(list(columns)):
-            return struct_of({name: column.packed() for name, column in columns.items()}, len(self))
+            # Chunks that differ in the order of their fields would be pickled. Only whole records show that order.
+            order = list(columns) if names is None else sorted(columns)
+            return struct_of({name: columns[name].packed() for name in order}, len(self))
 
         records = self.rows()
         if names is not None and self.are_dicts:
@@ -174,6 +180,12 @@ def _shared_fields(records: list[Any]) -> dict[str, MixedColumn]:
     return {name: ValueColumn(values) for name, values in fields.items()}
 
 
+def _fields_of(column: MixedColumn) -> dict[str, MixedColumn]:
+    """Return the columns of a field that is unnested. Raises _UnequalFields."""
+    fields = column.fields() if isinstance(column, PrunedColumn) else None
+    return fields or _shared_fields(column.values())
+
+
 def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
     steps = Steps()
     return chain.from_iterable(chunk.replay(steps) for chunk in chunks)
@@ -190,10 +202,11 @@ def chunk_of_list(records: list[object]) -> Chunk:
     # JSON objects that were decoded as structs become columns instead.
     if not isinstance(records[0], JsonStruct):
         return Chunk(records, numbers, mark)
-    columns: dict[str, MixedColumn] = {}
-    for field in _struct_fields(type(records[0])):
-        columns[field.encode_name] = ValueColumn(list(map(attrgetter(field.name), records)))
-    return Chunk([{}] * len(records), numbers, mark, computed=columns, are_dicts=True)
+    if columns := PrunedColumn(records).fields():
+        return Chunk([{}] * len(records), numbers, mark, computed=columns, are_dicts=True)
+
+    # A column could not tell a missing field from None.
+    return Chunk(msgspec.to_builtins(records), numbers, mark, are_dicts=True)
 
 
 def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:

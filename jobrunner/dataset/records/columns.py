@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import countOf
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Self
 
 from msgspec.structs import replace
@@ -200,16 +201,26 @@ class Explode(Operator, frozen=True):
     shares_values = True
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
+        from jobrunner.dataset.records.mixed_columns import ValueColumn
+        from jobrunner.dataset.records.pruned_columns import PrunedColumn
+
         fields = FieldReader(self.method, [self.name])
         for any_chunk in items:
             chunk = with_dicts(any_chunk, self.method)
-            lists = chunk.column(self.name, fields).values()
+            column = chunk.column(self.name, fields)
+            item_column: type[ValueColumn] = ValueColumn
+            if isinstance(column, PrunedColumn) and column.classes <= {list, NoneType}:
+                item_column = PrunedColumn
+                lists = [values or [] for values in column.decoded]
+            else:
+                lists = column.values()
+
             if countOf(map(type, lists), list) < len(lists):
                 lists = [self._items_of(value, chunk, row) for row, value in enumerate(lists)]
             if self.keeps_empty:
                 lists = [list(values) or [None] for values in lists]
 
-            yield from chunk.exploded(self.name, lists)
+            yield from chunk.exploded(self.name, lists, item_column)
 
     def _items_of(self, value: Any, chunk: "Chunk", row: int) -> Iterable[object]:
         if value is None or is_missing(value):
@@ -230,19 +241,11 @@ class CopyRecords(Operator, frozen=True):
         return map(object_reuse.copy_if_mutable, items)
 
 
-class JsonToOutput(Operator, frozen=True):
-    """Pass parsed JSON to an output, which need not copy it, because no function has seen it."""
+class ChunksToOutput(Operator, frozen=True):
+    """Pass chunks to an output that infers their types. Packed columns reach it without becoming Python values."""
 
     takes = "chunks"
     gives = "row_lists"
-
-    def run(self, items: Iterator["Chunk"]) -> Iterator[list[object]]:
-        for chunk in items:
-            yield chunk.rows() if chunk.are_dicts else list(map(row_or_pair, chunk.replay(Steps())))
-
-
-class ChunksToOutput(JsonToOutput, frozen=True):
-    """Pass chunks to an output that infers their types. Packed columns reach it without becoming Python values."""
 
     def run(self, items: Iterator["Chunk"]) -> Iterator[Any]:
         from jobrunner.data.formats.values.row_buffer import as_bad_output
@@ -253,6 +256,19 @@ class ChunksToOutput(JsonToOutput, frozen=True):
                     yield arrow.batch_of({name: columns[name].output_array(name) for name in columns}, len(chunk))
                 else:
                     yield ToOutput().run(chunk.replay(Steps()))
+
+
+class JsonToOutput(ChunksToOutput, frozen=True):
+    """Pass parsed JSON to an output, which need not copy it, because no function has seen it."""
+
+    infers_types: bool  # Only then can the output take columns.
+
+    def run(self, items: Iterator["Chunk"]) -> Iterator[Any]:
+        for chunk in items:
+            if self.infers_types and not chunk.has_own_fields:
+                yield from super().run(iter([chunk]))
+            else:
+                yield chunk.rows() if chunk.are_dicts else list(map(row_or_pair, chunk.replay(Steps())))
 
 
 def with_dicts(chunk: "Chunk", method: str) -> "Chunk":

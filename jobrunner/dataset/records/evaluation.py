@@ -1,6 +1,8 @@
 """Expressions on chunks, which are lists of rows without a schema. Rows with the same field types form one batch."""
 
 from collections.abc import Sequence
+from types import NoneType
+from typing import Any
 
 import pyarrow as pa
 
@@ -22,6 +24,7 @@ from jobrunner.dataset.expressions.tree import (
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, ValueColumn, group_rows_by_codes
+from jobrunner.dataset.records.pruned_columns import PrunedColumn
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
@@ -87,7 +90,7 @@ class ChunkEvaluator:
         """Return a column for each expression. A bare field is not converted to Arrow. Raises Fatal."""
         columns = {name: chunk.column(name, self._fields) for name in self._names}
         for (parent, field), (name, reader) in self._nested.items():
-            columns[name] = ValueColumn(_nested_values(columns[parent].values(), field, reader))
+            columns[name] = _nested_column(columns[parent], field, reader)
 
         expressions = dict(enumerate(self._expressions))
         results = {position: columns[each.name] for position, each in expressions.items() if isinstance(each, Column)}
@@ -129,7 +132,19 @@ class ChunkEvaluator:
         return results
 
 
-def _nested_values(parents: list[object], field: str, reader: FieldReader) -> list[object]:
-    if {dict}.issuperset(map(type, parents)):
+def _nested_column(parents: MixedColumn, field: str, reader: FieldReader) -> MixedColumn:
+    if isinstance(parents, PrunedColumn):
+        # The reader needs dicts only to report that the field exists, or for the first time that it is missing.
+        has_news = reader.unseen and (not reader.reported or parents.may_have((field,)))
+        if not has_news and (column := parents.field(field)) is not None:
+            return column
+    return ValueColumn(_nested_values(parents.values(), field, reader))
+
+
+def _nested_values(parents: list[Any], field: str, reader: FieldReader) -> list[object]:
+    classes = set(map(type, parents))
+    if classes <= {dict}:
         return reader.column(parents, field, are_dicts=True)
+    if classes <= {dict, NoneType} and not reader.unseen:
+        return [None if parent is None else parent.get(field) for parent in parents]
     return [None if parent is None or is_missing(parent) else reader.field(parent, field) for parent in parents]

@@ -61,7 +61,7 @@ class NoteChunkFields(NoteFields, frozen=True):
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         rows = item.records if item.are_dicts else [NoteFields.names_in(self, row, seen) for row in item.records]
-        if len(seen.union(*rows)) == len(seen):
+        if not item.has_own_fields or len(seen.union(*rows)) == len(seen):
             return list(item.computed)
         return dict.fromkeys(chain(*rows, item.computed))
 
@@ -84,9 +84,8 @@ class FindNestedFields(Operator, frozen=True):
     def _search(self, items: Iterator[object]) -> Iterator[object]:
         unseen = set(self.wanted)
         for item in items:
-            records = self.records_in(item)
             for path, key in list(unseen):
-                if _has_path(records, path):
+                if self.has_path(item, path):
                     unseen.remove((path, key))
                     dismiss(key)
 
@@ -94,15 +93,22 @@ class FindNestedFields(Operator, frozen=True):
             if not unseen:
                 return
 
-    def records_in(self, item: Any) -> list[object]:
-        return [item]
+    def has_path(self, item: Any, path: tuple[str, ...]) -> bool:
+        return _has_path(item, path)
 
 
 class FindNestedChunkFields(FindNestedFields, frozen=True):
     takes = gives = "chunks"
 
-    def records_in(self, item: Any) -> list[object]:
-        return list(item.rows())
+    def has_path(self, item: Any, path: tuple[str, ...]) -> bool:
+        from jobrunner.dataset.records.pruned_columns import PrunedColumn  # Lazy, because it imports pyarrow.
+
+        column = item.computed.get(path[0])
+        if column is None:
+            return item.has_own_fields and _has_path(item.records, path)
+        if isinstance(column, PrunedColumn) and not column.may_have(path[1:]):
+            return False
+        return _has_path(column.values(), path[1:])
 
 
 def _has_path(value: object, path: tuple[str, ...]) -> bool:

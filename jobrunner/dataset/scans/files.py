@@ -27,7 +27,7 @@ from jobrunner.data.formats.inputs import (
     with_planning,
 )
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
-from jobrunner.data.formats.options import hints_of
+from jobrunner.data.formats.options import hints_of, with_hints
 from jobrunner.data.formats.projection import NarrowedFiles
 from jobrunner.data.formats.scans import CONSTANT_BYTES, TableSize, UnreadableSourceError
 from jobrunner.data.formats.schemas import load_schema
@@ -36,6 +36,7 @@ from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
 from jobrunner.data.formats.tabular.widening import unified_schema
 from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
+from jobrunner.data.formats.used_paths import UsedPath
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.listing import Listing
@@ -232,6 +233,11 @@ class _FileScan(Scan):
             skipped_files=len(self._files) - len(chosen),
             is_cheap_to_repeat=self._format.open_source().is_cheap_to_repeat,
         )
+
+    def with_used_paths(self, paths: tuple[UsedPath, ...]) -> Scan:
+        scan = copy(self)
+        scan._format = with_hints(self._format, used_paths=paths)
+        return scan
 
     def select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
         is_kept = may_match(filters, self.schema, self._file_ranges, blocks=len(self._files))

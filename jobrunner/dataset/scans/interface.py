@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from jobrunner.data.columns.metadata import ColumnMetadata
-    from jobrunner.dataset.expressions.tree import Expression
+    from jobrunner.data.formats.used_paths import UsedPath
+from jobrunner.dataset.expressions.tree import Expression
 
 
 class EmptySourceError(UnreadableSourceError):
@@ -94,6 +95,10 @@ class Scan:
 
     def with_pruned_structs(self, types: Mapping[str, pa.DataType]) -> Scan:
         """Return a scan whose columns may have these types, in which the unused nested fields have the null type."""
+        return self
+
+    def with_used_paths(self, paths: tuple[UsedPath, ...]) -> Scan:
+        """Return a scan with the same types, whose values may be incomplete outside these paths."""
         return self
 
 

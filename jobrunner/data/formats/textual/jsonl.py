@@ -7,6 +7,7 @@ BadInput. `json_documents.py` turns an array or indented objects into such lines
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
@@ -67,8 +68,10 @@ from jobrunner.data.formats.textual.json_documents import (
     may_hide_objects,
     object_starts,
 )
+from jobrunner.data.formats.textual.json_shapes import JsonShape
 from jobrunner.data.formats.textual.lines import (
     BLOCK_BYTES,
+    LIST_BYTES,
     BatchReader,
     LineFormat,
     LineReader,
@@ -77,6 +80,7 @@ from jobrunner.data.formats.textual.lines import (
 )
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
+from jobrunner.data.formats.used_paths import PathStep, UsedPath
 from jobrunner.data.storage.filesystem import read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
 from jobrunner.support.errors import BadInput, SpecError, TaskError
@@ -84,6 +88,7 @@ from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
 from jobrunner.support.spec.plan_values import InputFile
 from jobrunner.support.system.fallback_time import fallback_time
+from jobrunner.support.system.gc_pause import gc_paused
 
 T = TypeVar("T")
 
@@ -93,6 +98,12 @@ _BLANK = " \t\r"  # JSON whitespace, except newline.
 
 # A float represents every integer up to this one exactly.
 _FLOAT_INTEGER_MAX = 1 << 53
+
+# In a name of `columns`, a dot must be checked, and a struct cannot select a name that JSON escapes.
+_SPECIAL_CHARACTER = re.compile(r'[."\\\x00-\x1f]')
+
+# A reader decodes this much whole to learn the field names, so it does not prune a smaller input.
+_SAMPLE_BYTES = LIST_BYTES // 2
 
 
 class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
@@ -275,8 +286,8 @@ class JsonReader(LineReader):
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
         self._hints = hints_of(options)  # Internal options that a dataset's planner sets.
-        self._decodes_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
-        self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column, *self._hints.joined_fields}
+        self._gives_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
+        self._pruning_decoder: msgspec.json.Decoder[Any] | None = None
 
     def _split_block(self, data: bytes) -> Iterator[bytes]:
         # A dataset converts each list of records to one record batch.
@@ -367,27 +378,51 @@ class JsonReader(LineReader):
             return [defaults | value if type(value) is dict else value for value in values]
         return values
 
-    def _decode_used_fields(self, data: bytes) -> list[Any]:
-        """Decode a block. Keep unused fields until every used field has been seen, so that errors can list them."""
-        used_fields = self._hints.used_fields
-        can_skip_fields = not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8"
-        if used_fields is not None and can_skip_fields:
-            with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
-                if not data.isascii():
-                    # msgspec does not check the text that it skips.
-                    data.decode()
-                if self._decodes_structs and not self._defaults:
-                    with suppress(msgspec.ValidationError):
-                        return _decode_lines(data, _struct_decoder(used_fields))
+    @cached_property
+    def _shape(self) -> JsonShape | None:
+        """The parts of the records that a dataset uses, or None if the records must be decoded whole."""
+        hints = self._hints
+        columns = self.options.columns
+        if hints.used_paths is None or self._text.encoding != "utf-8" or any(map(_SPECIAL_CHARACTER.search, columns)):
+            return None
 
-                    # Structs require every field, and an object lacks one.
-                    self._decodes_structs = False
-                return _decode_lines(data, _decoder((*used_fields, *self.options.types), None))
-        values = self._decode_values(data)
-        for name in tuple(self._unseen_fields):
-            if name in self._defaults or any(type(value) is dict and name in value for value in values):
-                self._unseen_fields.remove(name)
-        return values
+        paths = {*hints.used_paths, *self._checked_paths()}
+        if columns:
+            paths = {path for path in paths if path[0] in columns}
+        elif hints.used_fields is None:
+            paths.add((PathStep.NAMES,))
+
+        # The reader or a join supplies these fields, so no object needs to have them.
+        supplied = [*self._defaults, *hints.joined_fields, *filter(None, [hints.path_column])]
+        paths.update((name, PathStep.PRESENCE) for name in columns or [*(hints.used_fields or ()), *supplied])
+        return JsonShape(paths, known_names=supplied)
+
+    def _checked_paths(self) -> list[UsedPath]:
+        """Return the paths that the reader itself uses."""
+        return [(name,) for name in self.options.types]
+
+    def _decode_used_fields(self, data: bytes) -> list[Any]:
+        """Decode a block, if possible without the fields that the dataset does not use. Raises BadInput."""
+        if self._shape is not None and (self._pruning_decoder is not None or len(data) > _SAMPLE_BYTES):
+            with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+                structs = self._decode_structs(data, self._shape)
+                return structs if self._gives_structs and not self._defaults else msgspec.to_builtins(structs)
+        return self._decode_values(data)
+
+    def _decode_structs(self, data: bytes, shape: JsonShape) -> list[Any]:
+        if not data.isascii():
+            # msgspec does not check the text that it skips.
+            data.decode()
+
+        if self._pruning_decoder is None:
+            sample_end = data.find(b"\n", _SAMPLE_BYTES) + 1
+            self._pruning_decoder = _learned_decoder(shape, data[:sample_end] or data)
+        with suppress(msgspec.ValidationError):
+            return _decode_lines(data, self._pruning_decoder)
+
+        # An object may have a name that the shape must keep, but has not seen yet.
+        self._pruning_decoder = _learned_decoder(shape, data)
+        return _decode_lines(data, self._pruning_decoder)
 
     def _convert_field(self, data: bytes, values: list[Any], name: str, kind: str) -> None:
         """Give a field its declared type, in the `values` of a block that have it. Raises BadInput."""
@@ -493,21 +528,10 @@ def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> 
     return msgspec.json.Decoder(kind, float_hook=parse_float)
 
 
-class JsonStruct(msgspec.Struct, gc=False):
-    """A JSON object decoded as a struct of the used fields. Structs are more cache-friendly than dicts."""
-
-    def __repr__(self) -> str:
-        return repr(msgspec.to_builtins(self))
-
-
-@lru_cache(maxsize=64)
-def _struct_decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
-    attributes = {f"field{index}": name for index, name in enumerate(names)}
-    try:
-        return msgspec.json.Decoder(msgspec.defstruct("Fields", attributes, bases=(JsonStruct,), rename=attributes))
-    except ValueError:
-        # A name has a character that JSON escapes.
-        return _decoder(names, None)
+def _learned_decoder(shape: JsonShape, data: bytes) -> msgspec.json.Decoder[Any]:
+    """Let a shape learn the field names in a block of lines, and return its decoder."""
+    shape.learn(_decode_lines(data, _decoder(None, None)))
+    return msgspec.json.Decoder(shape.object_type())
 
 
 def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
@@ -521,7 +545,9 @@ def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
     # The last byte of each line, before \n or \r\n.
     last_bytes = ends - 1 - (codes[ends - 1] == ord("\r"))
     if data.startswith(b"{") and (codes[last_bytes] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
-        values = decoder.decode_lines(data)
+        # JSON has no cycles, so a collection would find nothing.
+        with gc_paused(freezes=False):
+            values = decoder.decode_lines(data)
         if len(values) == len(ends) + 1 or len(set(map(type, values))) == 1:
             return values
     blank = _BLANK.encode()
@@ -560,6 +586,14 @@ class TypedJsonReader(JsonReader, BatchReader):
         if self._hints.used_fields is not None and self.skip_record is None:
             self._fields = [field for field in schema if field.name in self._hints.used_fields]
 
+        self._gives_structs = False
+        self._prunes = self.skip_record is None and any(field.type.num_fields for field in schema)
+
+    def _checked_paths(self) -> list[UsedPath]:
+        # A required field that was skipped would seem to be missing.
+        with_required = [(field.name,) for field in self._fields if not conversion.allows_nulls(field.type)]
+        return [(PathStep.NAMES,), *with_required]
+
     def _block_bytes(self) -> int:
         # The Python objects of a larger block are slower to convert.
         return BLOCK_BYTES
@@ -569,7 +603,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         return rows_of(batch)
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        rows = self._decode_values(data)
+        rows = self._decode_used_fields(data) if self._prunes else self._decode_values(data)
         exact_rows = rows
         if any(pa.types.is_decimal(field.type) for field in self._fields):
             exact_rows = self._decode_values(data, str)

@@ -1,5 +1,8 @@
 """Parquet sources read only the nested fields that a dataset uses."""
 
+import json
+from datetime import UTC, datetime
+
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -27,6 +30,7 @@ QUERIES = {
     "union": lambda rows: rows.union(rows.filter(field("b") == "u")).groupby(field("a")).aggregate(n=jr.Count()),
     "function": lambda rows: rows.filter(field("a") > 0).map(str),
     "unused result": lambda rows: rows.with_columns(a=field("a"), b=field("b").str.len_chars()).select("a"),
+    "records": lambda rows: rows.join(jr.from_items([{"k": 1}, {"k": 3}]), on="k").select(a=field("a")),
     "window": lambda rows: rows.select(n=jr.Sum(field("a")).over(field("b"))),
 }
 
@@ -57,3 +61,15 @@ def test_unused_field_is_not_read(tmp_path):
 def test_null_type_of_another_source_drops_no_value(sample, value):
     with pytest.raises(ColumnTypeError, match="null"):
         conform_batch(pa.record_batch({"v": [value]}), pa.table({"v": [sample]}).schema)
+
+
+def test_struct_of_spark_is_pruned_beside_dotted_name(tmp_path):
+    path = tmp_path / "a.parquet"
+    table = pa.Table.from_pylist([{"s": {"body": "intact", "time": datetime(2026, 1, 1)}, "s.body": 1}])
+    struct = {"type": "struct", "fields": [{"name": "time", "type": "timestamp"}]}
+    footer = {"org.apache.spark.sql.parquet.row.metadata": json.dumps({"fields": [{"name": "s", "type": struct}]})}
+    pq.write_table(table.replace_schema_metadata(footer), path, compression="none", write_page_checksum=True)
+    path.write_bytes(path.read_bytes().replace(b"intact", b"broken"))
+
+    rows = jr.read_parquet(path).select("s.body", time=field("time"))
+    assert rows.collect(inline=True) == [{"s.body": 1, "time": datetime(2026, 1, 1, tzinfo=UTC)}]
