@@ -156,6 +156,9 @@ class DistinctNode(RowChoiceNode, frozen=True, eq=False):
     """The first record for each key."""
 
     key: Key
+    # If set, the records count as sorted by this key. Only the optimizer sets it, for records without a schema.
+    order: Key | None = None
+    descending: Directions = False
 
     row_count = SOME_ROWS
 
@@ -163,7 +166,10 @@ class DistinctNode(RowChoiceNode, frozen=True, eq=False):
     def uses(self) -> Sequence[InputUse]:
         # Whole records that are equal are interchangeable.
         order = OrderUse.IGNORED if self.key.is_whole_record else OrderUse.OBSERVED
-        return [InputUse(InputRole.DEDUPLICATED, order, reads=(self.key,), shuffles=True, key=self.key)]
+        use = InputUse(InputRole.DEDUPLICATED, order, reads=(self.key,), shuffles=True, key=self.key)
+        if self.order is None:
+            return [use]
+        return [replace(use, reads=(self.order, self.key), compared=(self.order,), ranked=self.order.values)]
 
 
 class SortNode(RowChoiceNode, frozen=True, eq=False):

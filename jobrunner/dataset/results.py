@@ -31,6 +31,7 @@ from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.source_kinds import may_know_columns
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
+from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import StorageOptions
@@ -152,10 +153,13 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
     urls = [node.source.urls for node in reads_of(root)]
+    inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
+    starts_without_function = any(not source.inputs for source in inputs)
+    if starts_without_function and any(type(format) is JsonLines for format in formats):
+        preload.append("jobrunner.dataset.records.column_folding")
     if any(may_know_columns(format) for format in formats):
         preload.append("jobrunner.data.formats.projection")
-        inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
-        if any(not source.inputs for source in inputs):
+        if starts_without_function:
             preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
         if any("pyarrow.parquet" in format.preload for format in formats):
             preload.append("pyarrow.parquet")

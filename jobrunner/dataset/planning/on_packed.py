@@ -1,4 +1,4 @@
-"""Plans sort, distinct, join and window functions for records that have no schema.
+"""Plans sort, distinct, join, window functions and simple aggregates for records that have no schema.
 
 The records are first *packed* into Arrow batches, beside their encoded keys. The operators for rows with a schema can
 then process them, and give them the same order. See `records/transport.py`.
@@ -16,14 +16,18 @@ from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import HIDDEN_PREFIX, JoinSpec, Key, Node, edges_of, keeps_unmatched
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
+from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner, with_read_steps
 from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches, divisible_shuffle
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.column_folding import FinishColumns, FoldColumns, MergeColumns
+from jobrunner.dataset.records.grouping import aggregation_operators
 from jobrunner.dataset.records.joins import ProbeChunks, UnpackJoined, packed_join
 from jobrunner.dataset.records.transport import (
     ORDER,
     RECORD,
     RIGHT_RECORD,
+    FirstInOrder,
     FoldPackedWindow,
     MergePackedWindow,
     MergeSummaries,
@@ -64,6 +68,8 @@ class PackedPlanner:
                 return [self._sort(node, *inputs)]
             case nodes.DistinctNode():
                 return [self._distinct(node, *inputs, is_ordered=is_ordered)]
+            case nodes.AggregateNode():
+                return [self._aggregate(node, *inputs, is_ordered=is_ordered)]
             case nodes.WindowNode():
                 return self._window(node, *inputs, is_ordered=is_ordered)
 
@@ -117,13 +123,43 @@ class PackedPlanner:
         return self._with_summary(node, branch, summary, Unpack)
 
     def _distinct(self, node: nodes.DistinctNode, branches: Branches, *, is_ordered: bool) -> Branch:
-        parents = self._packed(node, branches, Pack((FoldRows(_FIRST_OF_EACH_KEY), ByHash((KEY,))), key=node.key))
-        summary = self._summary(node, parents)
+        drop_repeats = FoldRows(_FIRST_OF_EACH_KEY) if node.order is None else FirstInOrder(is_sorted=False)
+        pack = Pack((drop_repeats, ByHash((KEY,))), key=node.key, order=node.order, descending=node.descending)
+        parents = self._packed(node, branches, pack)
+        summary = self._summary(node, parents, order=node.order)
 
-        branch = Branch(parents=parents, shuffle=ShuffleOptions()).then(MergeGroups(_FIRST_OF_EACH_KEY), node.call)
+        branch = Branch(parents=parents, shuffle=ShuffleOptions())
+        if node.order is None:
+            branch = branch.then(MergeGroups(_FIRST_OF_EACH_KEY), node.call)
+        else:
+            branch = (
+                branch.then(LoadBatches()).then(Sort((SortKey(KEY),))).then(FirstInOrder(is_sorted=True), node.call)
+            )
         if is_ordered:
             branch = self._sorted(node, [branch], SortKey(KEY))
         return self._with_summary(node, branch, summary, Unpack)
+
+    def _aggregate(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        project, aggregation, _ = aggregation_operators(node.key, node.reducers)
+        results = aggregation.results
+        fold = self._records.with_numbered_keys(
+            FoldColumns(node.key, project.inputs or Key("aggregate"), results), node
+        )
+        folded = [
+            with_read_steps(branch, fold.key, fold.inputs).then(fold, node.call)
+            for branch in self._stages.limit_fan_in(branches)
+        ]
+
+        by_key = (SortKey(KEY),)
+        if is_ordered and not Estimates(self._plan).is_small_final_aggregate(node):
+            branch = self._tables.by_range(TypedBranches(folded, {}), by_key, node.call, breaks_ties=False)
+        else:
+            # A single task needs no sampling to order its keys.
+            parents = self._stages.close_all(folded, ByHash((KEY,)))
+            branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=int(is_ordered))).then(LoadBatches())
+
+        branch = branch.then(Sort(by_key)).then(MergeColumns(results, node.key.is_tuple))
+        return branch.then(FinishColumns(results, node.key.names), node.call)
 
     def _window(self, node: nodes.WindowNode, branches: Branches, *, is_ordered: bool) -> Branches:
         window = node.window

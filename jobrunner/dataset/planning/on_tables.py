@@ -318,10 +318,10 @@ class TablePlanner:
             if in_one_task:
                 branch = self._stages.gather(self._stages.limit_fan_in(table.branches), tasks=1)
             else:
-                branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
+                branch = self.by_range(table, table.order, table.order_call, breaks_ties=True)
         return branch.then(Sort(table.order), table.order_call)
 
-    def _by_range(
+    def by_range(
         self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
     ) -> Branch:
         """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
@@ -499,7 +499,7 @@ class TablePlanner:
         table, names = self._with_keys(table, node.key)
         keys = tuple(map(SortKey, names))
         if is_ordered:
-            branch = self._by_range(table, keys, node.call, breaks_ties=False)
+            branch = self.by_range(table, keys, node.call, breaks_ties=False)
         else:
             parents = self._by_hash(table, names, node.call)
             branch = Branch(parents=parents, shuffle=ShuffleOptions()).then(LoadBatches())
@@ -607,7 +607,7 @@ class TablePlanner:
         branches = table.branches
         if keys:
             # Rows that share a rank must be in one task.
-            ranges = self._by_range(table, keys, node.call, breaks_ties=node.window.name == "row_number")
+            ranges = self.by_range(table, keys, node.call, breaks_ties=node.window.name == "row_number")
             branches = [ranges.then(Sort(keys), node.call)]
         merged = self._stages.limit_fan_in(branches)
         return self._stages.numbered(merged, lambda _, edge, index: ContinueRanks(edge, index, ranking), node.call)

@@ -98,6 +98,20 @@ def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
     return replace(plan, root=rewritten(plan.root, rewrite))
 
 
+def skip_sorts_before_distinct(plan: ResolvedPlan) -> ResolvedPlan:
+    """Let a `distinct` of sorted records choose the first of each key itself, which saves the shuffle of the sort."""
+    uses = use_counts(topological(plan.root))
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if isinstance(node, nodes.DistinctNode) and isinstance(sort := inputs[0], nodes.SortNode):
+            names_fields = node.key.columns and sort.key.columns and not (node.functions or sort.functions)
+            if names_fields and uses[node.inputs[0]] == 1 and not plan.is_typed(node):
+                return plan.copy(node, inputs=sort.inputs, order=sort.key, descending=sort.descending)
+        return plan.with_inputs(node, inputs)
+
+    return replace(plan, root=rewritten(plan.root, rewrite))
+
+
 # --- columns ---------------------------------------------------------------------------------------------------------
 
 
@@ -232,6 +246,7 @@ RULES = (
     merge_unions,
     push_down_filters,
     limit_sorts,
+    skip_sorts_before_distinct,
     prune_struct_fields,
     prune_columns,
     broadcast_small_sides,

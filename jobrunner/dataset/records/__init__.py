@@ -7,9 +7,11 @@
     key_reader     reading the key of each record; `key_columns` encodes those of whole chunks
     key_families   finding keys that cannot match or be sorted together
     folds          the reducers of aggregate; `chunk_folding` runs some in Arrow, and `distinct_counts` in many tasks
+    column_folding the simple aggregates of parsed JSON, whose groups cross the shuffle as columns
     copies         buffering the results of a function
     chunks         the batches of records on which expressions run
     mixed_columns  the fields of a chunk that expressions read, as Arrow arrays
+    pruned_columns the fields of JSON records of which only the used paths were decoded
     evaluation     dividing a chunk by the types of those fields
     known_types    keeping the types of columns among Python values, with the help of `float_marks`
 

@@ -66,7 +66,7 @@ class ChunkFolder:
             return None
         batch = batch_of({str(number): array for number, array in enumerate(arrays)}, rows)
         for result, kernel in zip(self._results, self._kernels, strict=True):
-            if result.field and not _can_fold(kernel.fold, batch.column(self._key_count + result.column).type):
+            if result.field and not can_fold(kernel.fold, batch.column(self._key_count + result.column).type):
                 return None
         return batch
 
@@ -113,7 +113,7 @@ def _zip_columns(columns: Sequence[Sequence[Any]], rows: int, *, is_tuple: bool)
     return columns[0]
 
 
-def _can_fold(fold: Fold, data_type: pa.DataType) -> bool:
+def can_fold(fold: Fold, data_type: pa.DataType) -> bool:
     is_number = pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_null(data_type)
     if fold in ("min", "max"):
         return bool(is_number or data_type in (pa.string(), pa.date32(), pa.timestamp("us")))

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import batch_of, number_column, validity
+from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, validity
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
@@ -33,10 +33,10 @@ from jobrunner.dataset.records.key_columns import ChunkKeys, canonical_keys, dis
 from jobrunner.dataset.records.key_families import KeyFamily, check_families, families_of
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, PackedColumn
 from jobrunner.dataset.tables.aggregation import FoldRows
-from jobrunner.dataset.tables.batches import chunks, piece_bytes, with_columns
+from jobrunner.dataset.tables.batches import chunks, concatenated, piece_bytes, take, with_columns
 from jobrunner.dataset.tables.exchange import KEY, ByHash, Part, broadcast
 from jobrunner.dataset.tables.hot_keys import note_hot_key
-from jobrunner.dataset.tables.keys import SortKey, sort_order
+from jobrunner.dataset.tables.keys import SortKey, groups_of, sort_order
 from jobrunner.dataset.tables.packing import PACKED_PREFIX, pickled, unpacked
 from jobrunner.dataset.tables.windows import (
     DropHighRanks,
@@ -48,6 +48,7 @@ from jobrunner.dataset.tables.windows import (
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.reducers import Count
 from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.system.imports import pc
 
 ORDER = f"{HIDDEN_PREFIX}order"
 RECORD = f"{PACKED_PREFIX}record"
@@ -55,6 +56,9 @@ RIGHT_RECORD = f"{PACKED_PREFIX}right"
 ARGUMENT = f"{PACKED_PREFIX}argument"  # Of a window.
 
 UNPACKED_ROWS_MAX = 8_192
+
+# Before a shuffle, choosing the first rows pays only if at most this share of them remains.
+_KEPT_SHARE_MAX = 0.75
 
 
 class Summary(msgspec.Struct):
@@ -211,6 +215,34 @@ def _note_hot_key(keys: Sequence[object], encoded: pa.Array) -> None:
     if (valid := validity(encoded)) is not None:
         keys = list(compress(keys, valid.tolist()))
     note_hot_key(batch_of({KEY: encoded.drop_null()}, len(keys)), [KEY], keys.__getitem__)
+
+
+class FirstInOrder(OnBatches, frozen=True):
+    """Keep the earliest row with the least ORDER for each KEY. Unless the rows are sorted by KEY, others remain too."""
+
+    is_sorted: bool
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        # The last key of a batch may continue in the next one.
+        last_row: list[pa.RecordBatch] = []
+        for batch in filter(len, items):
+            if self.is_sorted:
+                kept = self._first_rows(concatenated([*last_row, batch]))
+                last_row = [kept.slice(len(kept) - 1)]
+                yield from filter(len, [kept.slice(0, len(kept) - 1)])
+            else:
+                yield self._first_rows(batch)
+        yield from last_row
+
+    def _first_rows(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        groups = groups_of(batch, [KEY])
+        if not self.is_sorted and len(groups.first_rows) > _KEPT_SHARE_MAX * len(batch):
+            return batch
+
+        order = numbers_of(pc.sort_indices(batch[ORDER])).astype(np.int64)
+        first_ranks = np.full(len(groups.first_rows), len(batch))
+        np.minimum.at(first_ranks, groups.ids[order], np.arange(len(batch)))
+        return take(batch, np.sort(order[first_ranks]))
 
 
 class MergeSummaries(Operator, frozen=True):
