@@ -19,6 +19,7 @@ MODULES = {
     "tpch-large": "benchmarks.tables.tpch.large",
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
+    "nested-json": "benchmarks.tables.nested_json",
     "windows": "benchmarks.tables.windows",
     "shapes": "benchmarks.tables.shapes",
     "merge": "benchmarks.tables.merge",

@@ -65,11 +65,13 @@ class Workload(NamedTuple):
 WORKLOADS: dict[str, Workload] = {}
 
 
-def workload(sql: str, *, output: str = "parquet", partition_by: str = "") -> Callable[[Callable[[], Dataset]], None]:
+def workload(
+    sql: str, *, output: str = "parquet", partition_by: str = "", workloads: dict[str, Workload] = WORKLOADS
+) -> Callable[[Callable[[], Dataset]], None]:
     """Register a function that builds the dataset which is equivalent to `sql`."""
 
     def register(build: Callable[[], Dataset]) -> None:
-        WORKLOADS[build.__name__.replace("_", "-")] = Workload(build, sql, output, partition_by)
+        workloads[build.__name__.replace("_", "-")] = Workload(build, sql, output, partition_by)
 
     return register
 
@@ -221,18 +223,18 @@ def generate(data: Path, rows: int) -> None:
             duckdb.sql(f"copy ({sql.format(rows=rows)}) to '{name}' {options}")
 
 
-def with_jobrunner(trial: Trial) -> None:
-    build, _, output, partition_by = WORKLOADS[trial.workload]
+def with_jobrunner(trial: Trial, workloads: dict[str, Workload] = WORKLOADS) -> None:
+    build, _, output, partition_by = workloads[trial.workload]
     options = {"partition_by": [partition_by]} if partition_by else {}
     with chdir(trial.data):
         write = getattr(build(), f"write_{output}")
         write(trial.output, **options)
 
 
-def with_duckdb(trial: Trial) -> None:
+def with_duckdb(trial: Trial, workloads: dict[str, Workload] = WORKLOADS) -> None:
     import duckdb
 
-    _, sql, output, partition_by = WORKLOADS[trial.workload]
+    _, sql, output, partition_by = workloads[trial.workload]
     with chdir(trial.data):
         if partition_by:
             duckdb.sql(f"copy ({sql}) to '{trial.output}' (format {output}, partition_by {partition_by})")
@@ -241,12 +243,12 @@ def with_duckdb(trial: Trial) -> None:
             duckdb.sql(f"copy ({sql}) to '{trial.output}/part.{output}'")
 
 
-def answer(trial: Trial) -> object:
+def answer(trial: Trial, workloads: dict[str, Workload] = WORKLOADS) -> object:
     """Return the number of rows, and a hash of their text in any order."""
     import duckdb
 
     files = [str(path) for path in trial.output.rglob("[!_.]*") if path.is_file()]
-    rows = duckdb.sql(f"from read_{WORKLOADS[trial.workload].output}({files})")
+    rows = duckdb.sql(f"from read_{workloads[trial.workload].output}({files})")
     columns = ", ".join(f'"{column}"::text' for column in sorted(rows.columns))
     return rows.aggregate(f"count(*), sum(hash({columns}))").fetchall()
 
