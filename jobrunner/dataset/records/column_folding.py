@@ -26,10 +26,11 @@ from jobrunner.dataset.records.evaluation import ChunkEvaluator
 from jobrunner.dataset.records.folds import AggregateField
 from jobrunner.dataset.records.key_columns import canonical_keys
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, PackedColumn, ValueColumn
-from jobrunner.dataset.records.transport import KEY, UNPACKED_ROWS_MAX
+from jobrunner.dataset.records.transport import UNPACKED_ROWS_MAX
 from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.aggregation import KERNELS
 from jobrunner.dataset.tables.batches import concatenated, piece_bytes
+from jobrunner.dataset.tables.exchange import KEY
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 from jobrunner.dataset.tables.packing import PACKED_PREFIX
 from jobrunner.engine.functions.context import task

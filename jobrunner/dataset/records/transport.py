@@ -200,7 +200,7 @@ class Pack(Operator, frozen=True):
 
     @property
     def _shuffles_all_rows_by_key(self) -> bool:
-        drops_repeats = any(isinstance(operator, FoldRows | DropHighRanks) for operator in self.then)
+        drops_repeats = any(isinstance(operator, FoldRows | FirstInOrder | DropHighRanks) for operator in self.then)
         return not drops_repeats and any(isinstance(operator, ByHash) for operator in self.then)
 
     def _encoded(self, name: str, keys: Sequence[object], summary: Summary) -> pa.Array:
