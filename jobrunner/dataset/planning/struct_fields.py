@@ -14,13 +14,20 @@ from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.used_paths import WHOLE, PathStep, UsedPath, first_names, paths_inside
-from jobrunner.dataset.expressions.tree import Expression, field_path, operands_of, walk
+from jobrunner.dataset.expressions.tree import Call, Expression, field_path, operands_of, walk
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Lineage, RowSchema
 from jobrunner.dataset.nodes import reads_of
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, rewritten, trace_back
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
 _PRESENCE: Set[UsedPath] = {(PathStep.PRESENCE,)}
+
+# The functions that do not need their whole operand.
+_PARTS_USED_BY: dict[str, UsedPath] = {
+    "is_null": (PathStep.PRESENCE,),
+    "is_not_null": (PathStep.PRESENCE,),
+    "list.len": (PathStep.ITEMS, PathStep.PRESENCE),
+}
 
 # Without a schema, each `unnest` doubles the paths from which a column may come.
 _UNNESTED_PATHS_MAX = 2_000
@@ -108,9 +115,14 @@ def _passed_paths(lineage: Lineage, used: Set[UsedPath], *, is_typed: bool) -> s
 
 
 def _paths_in(expression: Expression) -> Iterator[UsedPath]:
-    """Return the paths of the columns and nested fields that an expression reads whole."""
-    operands = (operand for part in walk(expression) if not field_path(part) for operand in operands_of(part))
-    return filter(None, map(field_path, [expression, *operands]))
+    """Yield the paths of the columns and nested fields that an expression reads."""
+    if path := field_path(expression):
+        yield path
+
+    for part in walk(expression):
+        inner = _PARTS_USED_BY.get(part.name, ()) if isinstance(part, Call) else ()
+        if not field_path(part):
+            yield from (start + inner for start in map(field_path, operands_of(part)) if start)
 
 
 def _pruned(data_type: "pa.DataType", used: Set[UsedPath]) -> "pa.DataType":

@@ -59,8 +59,8 @@ class Chunk(msgspec.Struct):
 
     @property
     def has_own_fields(self) -> bool:
-        """False if the records are empty dicts, so that all fields are computed."""
-        return not self.are_dicts or any(self.records)
+        """False if the rows consist of computed fields alone, so that the records may all be one empty dict."""
+        return not (self.computed and self.are_dicts) or any(self.records)
 
     def column(self, name: str, reader: FieldReader) -> MixedColumn:
         """Return a field, and let `reader` report whether any record has it. Raises Fatal."""
@@ -202,7 +202,7 @@ def chunk_of_list(records: list[object]) -> Chunk:
     # JSON objects that were decoded as structs become columns instead.
     if not isinstance(records[0], JsonStruct):
         return Chunk(records, numbers, mark)
-    if columns := PrunedColumn(records).fields():
+    if (columns := PrunedColumn(records).fields()) is not None:
         return Chunk([{}] * len(records), numbers, mark, computed=columns, are_dicts=True)
 
     # A column could not tell a missing field from None.

@@ -149,6 +149,7 @@ def test_pruning_changes_no_outcome(examples, tmp_path):
 QUERIES = {
     "select": lambda rows: rows.filter(at("s.a") > 0).select(v=at("s.in.c")),
     "items": lambda rows: rows.explode("items").unnest("items").select(v=at("y.z")),
+    "presence": lambda rows: rows.filter(at("s.in").is_not_null()).select(v=at("items").list.len()),
     "sort": lambda rows: rows.with_columns(t=at("s.in")).sort("k").select(v=at("t.c")),
     "join": lambda rows: rows.join(rows, on="k", suffix="2").select(v=at("s2.in.c")),
     "table": lambda rows: rows.join(jr.from_arrow(pa.table({"k": [1], "n": [5]})), on="k").select(v=at("s.in.c")),
@@ -196,6 +197,15 @@ def test_bad_value_in_unused_field_of_schema_goes_unnoticed(is_nullable, tmp_pat
     write_events(tmp_path / "a.json", [*events, {"extra": 1}])
     with pytest.raises(jr.JobrunnerError, match="'extra'"):
         rows.select(v=at("s.a")).collect(inline=True)
+
+
+def test_null_tests_and_lengths_see_every_kind(tmp_path):
+    events = [{"s": kind, "items": [kind, None]} for kind in [{"a": 1}, {}, None, [{"a": 1}], [], "text"]]
+    rows = jr.read_json(write_events(tmp_path / "a.json", [*events, {}]))
+    results = rows.select(null=at("s").is_null(), length=at("items").list.len()).collect(inline=True)
+
+    assert [row["null"] for row in results] == [False, False, True, False, False, False, True]
+    assert [row["length"] for row in results] == [2] * 6 + [None]
 
 
 def test_late_clash_of_unused_fields_is_found(tmp_path):

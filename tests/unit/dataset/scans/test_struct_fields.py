@@ -24,6 +24,10 @@ QUERIES = {
     "deep": lambda rows: rows.filter(field("b") > "a").select(c=field("in").struct.field("c")),
     "renamed": lambda rows: rows.rename({"s": "t"}).sort("k").select(a=jr.col("t").struct.field("a")),
     "null struct": lambda rows: rows.select(a=field("a"), missing=field("in").is_null()),
+    "null of pruned": lambda rows: rows.select(c=field("in").struct.field("c"), missing=field("in").is_null()),
+    "length": lambda rows: (
+        rows.unnest("s").with_columns(n=jr.col("items").list.len()).explode("items").unnest("items").select("n", "x")
+    ),
     "items": lambda rows: rows.unnest("s").explode("items").unnest("items").select("x", "b"),
     "number of items": lambda rows: rows.unnest("s").explode("items").select("a"),
     "suffix": lambda rows: rows.unnest("s").join(rows.unnest("s"), on="k", suffix="2").select("a2", "b"),
