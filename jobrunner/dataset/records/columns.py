@@ -211,7 +211,7 @@ class Explode(Operator, frozen=True):
             item_column: type[ValueColumn] = ValueColumn
             if isinstance(column, PrunedColumn) and column.classes <= {list, NoneType}:
                 item_column = PrunedColumn
-                lists = [values or [] for values in column.decoded]
+                lists = [values or [] for values in column.decoded] if NoneType in column.classes else column.decoded
             else:
                 lists = column.values()
 

@@ -20,9 +20,16 @@ from jobrunner.dataset.records.mixed_columns import MixedColumn, ValueColumn
 class PrunedColumn(ValueColumn):
     """The values at one position in a block of JSON records. All structs among `decoded` have the same class."""
 
-    def __init__(self, decoded: list[Any]) -> None:
-        self.decoded = decoded
+    def __init__(self, block: list[Any], rows: Integers | None = None) -> None:
+        """The column has these `rows` of the `block`, by default all."""
+        self._block = block
+        self._rows = rows
         self._converted = None
+
+    @cached_property
+    def decoded(self) -> list[Any]:
+        """The values with their structs. They are gathered late, because many columns are never read again."""
+        return self._block if self._rows is None else list(map(self._block.__getitem__, self._rows.tolist()))
 
     @cached_property
     def _values(self) -> list[Any]:  # type: ignore[override]
@@ -39,13 +46,13 @@ class PrunedColumn(ValueColumn):
         return first if issubclass(first, JsonStruct) and not others else None
 
     def take(self, rows: Integers) -> MixedColumn:
-        return PrunedColumn(list(map(self.decoded.__getitem__, rows.tolist())))
+        return PrunedColumn(self._block, rows if self._rows is None else self._rows[rows])
 
     def repeated(self, rows: Integers) -> MixedColumn:
         return self.take(rows)
 
     def copied(self) -> MixedColumn:
-        return PrunedColumn(self.decoded)
+        return PrunedColumn(self._block, self._rows)
 
     def field(self, name: str) -> MixedColumn | None:
         """Return a field, with None where it is missing. Return None unless each value is a struct or None."""
