@@ -25,6 +25,9 @@ LINES_MAX = 200  # For each job.
 _LINE_BYTES_MAX = 2_000  # A longer line counts as several.
 _POLL_S = 0.25
 
+# The run ends with a summary of these, so they must not crowd out the user's lines.
+_SKIPPED_RECORD = b"jobrunner: skipped: "
+
 
 class TaskOutput:
     """Follows the logs of one job's attempts, and shows their first `LINES_MAX` lines."""
@@ -64,6 +67,9 @@ class TaskOutput:
                         break
 
                     self._offsets[path] += len(line)
+                    if line.startswith(_SKIPPED_RECORD):
+                        continue
+
                     # Progress bars redraw themselves after a carriage return.
                     _, _, text = line.decode(errors="replace").rstrip("\r\n").rpartition("\r")
                     yield f"[{attempt}] {escape_controls(text)}"

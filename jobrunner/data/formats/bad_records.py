@@ -107,7 +107,7 @@ class BadRecords:
         if position:
             count_file(self.by_file, shown_url(position.url), 1)
         if count <= _LOGGED_MAX and not self._quiet:
-            print(f"skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
+            print(f"jobrunner: skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
         if 0 < self.plan.count_max < count:
             problem = f"more than input.bad_records_max = {self.plan.count_max} bad records"
             raise Fatal(
