@@ -15,7 +15,7 @@ BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
 _BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
 
 # The size is estimated from one record in this many. It is odd, in case large and small records alternate.
-_SIZE_SAMPLE_INTERVAL = 61
+_SIZE_SAMPLE_INTERVAL = 31
 
 
 def copied_lists(
