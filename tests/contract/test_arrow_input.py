@@ -53,7 +53,7 @@ def test_categories_of_polars_file(tmp_path: Path) -> None:
 
 def test_nanoseconds_are_refused_or_dropped(tmp_path: Path) -> None:
     path = write(tmp_path / "x", pa.ipc.new_file, pa.table({"at": pa.array([1_001], pa.timestamp("ns"))}))
-    with pytest.raises(BadInput, match="nanoseconds='drop'"):
+    with pytest.raises(BadInput, match='nanoseconds="drop"'):
         read_file("arrow", path)
     assert read_file(Arrow(nanoseconds="drop"), path) == [{"at": datetime(1970, 1, 1, microsecond=1)}]
 

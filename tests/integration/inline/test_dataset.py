@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -42,7 +43,8 @@ def failure(dataset: jr.Dataset[Any]) -> str:
     """Return everything that the error of a run shows."""
     with pytest.raises(jr.TaskError) as caught:
         collect(dataset)
-    return "\n".join([str(caught.value.__cause__), str(caught.value), *getattr(caught.value, "__notes__", ())])
+    cause = "".join(traceback.format_exception(caught.value.__cause__))
+    return "\n".join([cause, str(caught.value), *getattr(caught.value, "__notes__", ())])
 
 
 def write(path: Path, text: str) -> Path:

@@ -3,6 +3,7 @@
 import math
 import random
 import statistics
+import traceback
 import tracemalloc
 from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime, timedelta
@@ -59,7 +60,8 @@ def as_records(dataset: jr.Dataset[Any]) -> jr.Dataset[Any]:
 def failure(dataset: jr.Dataset[Any]) -> str:
     with pytest.raises(jr.TaskError) as caught:
         collect(dataset)
-    return "\n".join([str(caught.value.__cause__), str(caught.value), *getattr(caught.value, "__notes__", ())])
+    cause = "".join(traceback.format_exception(caught.value.__cause__))
+    return "\n".join([cause, str(caught.value), *getattr(caught.value, "__notes__", ())])
 
 
 def stage_names(dataset: jr.Dataset[Any]) -> list[str]:

@@ -69,9 +69,14 @@ def test_columns_become_the_text_of_their_values(data_type: pa.DataType, data: s
     structs = pa.array(nested, pa.struct({'a"': pa.list_(data_type), "b": pa.bool_()}))[1:]
     batch = pa.record_batch({"flat": column, "nested": structs})
     texts.json_texts(batch.to_struct_array())
+
+    rows = rows_of(batch)
+    if data_type == pa.float32():
+        # A Python float has the digits of a float64.
+        rows = json.loads(json.dumps(rows), parse_float=lambda text: float(str(np.float32(text))))
     for encoder_class in (JsonTextEncoder, CsvTextEncoder):
         by_column, by_row = encoder_class(), encoder_class()
-        assert by_column.encode_batch(batch, ()) == by_row.encode(rows_of(batch), ())
+        assert by_column.encode_batch(batch, ()) == by_row.encode(rows, ())
         assert json.loads(by_column.encoded_types())["nested"] == json.loads(by_row.encoded_types())["nested"]
 
 
