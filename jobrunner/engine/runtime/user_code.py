@@ -113,6 +113,9 @@ def with_progress(items: Iterable[Any], progress: Callable[[], None]) -> Iterato
     """Yield `items`, and call `progress` after each step."""
 
     def steps() -> Iterator[Iterable[bool]]:
+        # `compress` has already taken the first item, which may have been slow.
+        progress()
+
         end_step = StepTimer(progress)
         size = 1
         while True:
