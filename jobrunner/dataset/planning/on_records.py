@@ -47,7 +47,6 @@ from jobrunner.dataset.records import distinct_counts, grouping
 from jobrunner.dataset.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.known_types import FilterMarkedRows
-from jobrunner.engine.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.protocol.run_options import parse_urls
@@ -121,10 +120,14 @@ class RecordPlanner:
 
     def _can_fold_columns(self, node: nodes.AggregateNode, branches: Branches) -> bool:
         """Return whether an aggregate is one for `records/column_folding.py`."""
-        are_simple = all(type(reducer) in (Count, Sum, Mean, Min, Max) for reducer in node.reducers.values())
         names_fields = bool(node.key.fields) and EVERY_COLUMN not in node.uses[0].columns and not node.functions
         has_types = self._plan.is_typed(node) or self.types.mark_depth(node) or self.types.mark_depth(*node.inputs)
-        return are_simple and names_fields and not has_types and all(branch.gives_parsed_json for branch in branches)
+        if not names_fields or has_types or not all(branch.gives_parsed_json for branch in branches):
+            return False
+
+        from jobrunner.dataset.records.column_folding import can_fold_columns  # Lazy, because it imports pyarrow.
+
+        return all(map(can_fold_columns, node.reducers.values()))
 
     def read(self, node: nodes.ReadNode) -> Branch:
         source = node.source

@@ -28,15 +28,21 @@ from jobrunner.dataset.records.key_columns import canonical_keys
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, PackedColumn, ValueColumn
 from jobrunner.dataset.records.transport import UNPACKED_ROWS_MAX
 from jobrunner.dataset.tables import folding
-from jobrunner.dataset.tables.aggregation import KERNELS
+from jobrunner.dataset.tables.aggregation import ColumnKernel, kernel_for
 from jobrunner.dataset.tables.batches import concatenated, piece_bytes
 from jobrunner.dataset.tables.exchange import KEY
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 from jobrunner.dataset.tables.packing import PACKED_PREFIX
+from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_keys
-from jobrunner.engine.functions.reducers import Count, Mean, Sum, first_rejected_value
+from jobrunner.engine.functions.reducers import Count, Sum, first_rejected_value
 from jobrunner.support.system.imports import pc
+
+
+def can_fold_columns(reducer: Aggregate) -> bool:
+    kernel = kernel_for(reducer)
+    return kernel is not None and kernel.fold in ("count", "sum", "min", "max")
 
 
 class FoldColumns(Operator, frozen=True):
@@ -128,25 +134,32 @@ class FinishColumns(Operator, frozen=True):
             computed = {name: next(columns) for name in self.key_names}
             for result in self.results:
                 computed[result.name] = column = next(columns)
-                if isinstance(result.reducer, Mean):
+                if _kernel(result).is_mean:
                     pairs = zip(column.values(), next(columns).values(), strict=True)
                     means = [result.fold.finish((total, count)) if count else None for total, count in pairs]
                     computed[result.name] = ValueColumn(means)
             yield replace(chunk_without_positions([{}] * len(batch)), computed=computed)
 
 
+def _kernel(result: AggregateField) -> ColumnKernel:
+    kernel = kernel_for(result.reducer)
+    assert kernel is not None, result.reducer
+    return kernel
+
+
 def _states(results: Sequence[AggregateField]) -> list[AggregateField]:
     """Describe each column of partial results. Its `fold` takes single values and partial results alike."""
     states = []
     for result in results:
-        states.append(replace(result, fold=Sum()) if isinstance(result.reducer, Count | Mean) else result)
-        if isinstance(result.reducer, Mean):
+        kernel = _kernel(result)
+        states.append(replace(result, fold=Sum()) if kernel.fold == "count" or kernel.is_mean else result)
+        if kernel.is_mean:
             states.append(replace(result, reducer=Count(), fold=Sum()))
     return states
 
 
 def _initial_state(state: AggregateField, inputs: Sequence[MixedColumn], *, rows: int) -> MixedColumn:
-    if not isinstance(state.reducer, Count):
+    if _kernel(state).fold != "count":
         return inputs[state.column]
     if not state.field:
         return ArrowColumn([number_column(np.ones(rows, np.int64))])
@@ -196,7 +209,8 @@ def _folded(
 
 
 def _fold_in_arrow(state: AggregateField, column: MixedColumn, groups: Groups) -> MixedColumn | None:
-    fold = "sum" if isinstance(state.fold, Sum) else KERNELS[type(state.reducer)].fold
+    kernel = _kernel(state)
+    fold = "sum" if kernel.fold == "count" else kernel.fold
     array = column.simple_array()
     if array is None or not can_fold(fold, array.type):
         return None
