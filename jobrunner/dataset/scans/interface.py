@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from jobrunner.data.columns.metadata import ColumnMetadata
     from jobrunner.data.formats.used_paths import UsedPath
-from jobrunner.dataset.expressions.tree import Expression
+    from jobrunner.dataset.expressions.tree import Expression
 
 
 class EmptySourceError(UnreadableSourceError):
