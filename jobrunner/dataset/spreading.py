@@ -152,18 +152,21 @@ class SendRecords(Operator, frozen=True):
         current = task()
         cursor = task_cursor()
         pickler = _RecordPickler(checks_copies=bool(self.chain))
+
+        def place() -> bytes:
+            # Without a record, the cursor knows only the batch from which this one derives.
+            if self.keeps_places and (mark := cursor.mark(is_durable=False)).record is not msgspec.UNSET:
+                return _encode_place(mark.position(), current.bad_records)
+            return b""
+
         for record in records:
             if (data := pickler.movable(record)) is None:
                 for result in run_chain(self.chain, chain([record], records), "records", hook_calls):
                     context = _Context(current.split, current.whole_split, is_result=True)
-                    yield context, b"", self._pickled_result(result, pickler)
+                    yield context, place(), self._pickled_result(result, pickler)
                 return
 
-            # Without a record, the cursor knows only the batch from which this one derives.
-            place = b""
-            if self.keeps_places and (mark := cursor.mark(is_durable=False)).record is not msgspec.UNSET:
-                place = _encode_place(mark.position(), current.bad_records)
-            yield _Context(current.split, current.whole_split, is_result=False), place, data
+            yield _Context(current.split, current.whole_split, is_result=False), place(), data
 
     def _pickled_result(self, result: object, pickler: RowPickler) -> bytes:
         try:

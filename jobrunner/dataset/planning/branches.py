@@ -382,7 +382,8 @@ class Stages:
         receive, *following = _with_merged_projections(branch.operators)
         chain = _chain_for_any_task(following) if spread.is_automatic else ()
         rest = following[len(chain) :]
-        keeps_places = spread.is_automatic or any(operator.policies for operator in following)
+        sends_places_on = any(getattr(operator, "keeps_places", False) for operator in following)
+        keeps_places = spread.is_automatic or sends_places_on or any(operator.policies for operator in following)
         feeds_output = bool(rest) and isinstance(rest[-1], ToOutput | ToLines | ChunksToOutput)
 
         senders = []

@@ -159,7 +159,7 @@ def test_spread_records_keep_their_file_and_line(schema: pa.Schema | None, tmp_p
     pq.write_table(TABLE[:40], tmp_path / "wanted")
     rows = jr.read_json(tmp_path / "in", schema=schema).join(jr.read_parquet(tmp_path / "wanted"), on="id", how="semi")
 
-    for spread in (rows, rows.repartition(2)):
+    for spread in (rows, rows.repartition(2), rows.repartition(2).filter(IS_EARLY)):
         results = spread.map(refuse_seven, concurrency=2, on_error="keep")
         results.write_json(tmp_path / "out", mode="overwrite", mappers=2, **RUN)
         (bad,) = jr.open_output(tmp_path / "out", name="bad_records")
@@ -167,6 +167,14 @@ def test_spread_records_keep_their_file_and_line(schema: pa.Schema | None, tmp_p
 
     with pytest.raises(jr.TaskError, match=str(tmp_path / "in") + r"(:8|.* line 8| at byte)"):
         rows.map(refuse_seven, concurrency=2).collect(**RUN)
+
+
+def test_record_that_stays_in_its_task_keeps_its_line(tmp_path: Path) -> None:
+    (tmp_path / "in").write_text("6\n7\n8\n")
+    rows = jr.read_text(tmp_path / "in").flat_map(lambda line: with_attachment("lock", int(line)))
+    results = rows.map(with_task, retries=1).repartition(2).map(refuse_seven, on_error="keep")
+    results.write_json(tmp_path / "out", mappers=2, **RUN)
+    assert [bad["line"] for bad in jr.open_output(tmp_path / "out", name="bad_records")] == [2]
 
 
 def test_batch_knows_its_file_if_it_did_before(tmp_path: Path) -> None:
