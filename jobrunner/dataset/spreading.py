@@ -10,8 +10,12 @@ import os
 import pickle
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import tzinfo
+from enum import Enum
+from io import BytesIO
 from itertools import chain, groupby, pairwise
 from operator import attrgetter, itemgetter
+from types import FunctionType
 from typing import Any
 
 import msgspec
@@ -22,6 +26,7 @@ from jobrunner.data.columns.arrow import batch_of, binary_column, copy_if_table,
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.binary.whole_files import File
 from jobrunner.data.formats.inputs import RecordReader
 from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.operators import OnBatches, Operator, chained, run_chain, tracked_records
@@ -44,7 +49,10 @@ _PICKLE = f"{HIDDEN_PREFIX}pickle"
 _RECORDS_MAX = 1_024
 _BYTES_MAX = 1 << 20
 
-# A sentinel such as `MISSING = object()` is compared by identity, which a copy would lose.
+# These are compared by identity, but a copy is the same object, or as good.
+_SAFE_TO_COPY = (type, Enum, FunctionType, tzinfo, BytesIO, File)
+
+# This finds a sentinel such as `MISSING = object()` inside any other object.
 _PICKLED_SENTINEL = b"cbuiltins\nobject\n"
 
 
@@ -199,6 +207,8 @@ class _RecordPickler(RowPickler):
                 return data
             if not is_flat:
                 load_rows(data)
+                if _relies_on_identity(record):
+                    return None
         except Exception:
             # The methods that pickle calls may be the user's code, and raise anything.
             if self._checks_copies:
@@ -209,6 +219,34 @@ class _RecordPickler(RowPickler):
         if not is_flat and b"pathlib" in data and os.path.exists(task().scratch):
             return None
         return None if max(map(data.find, (*self._local_names, *self._temporary_names))) >= 0 else data
+
+
+def _relies_on_identity(record: object) -> bool:
+    """Return whether a record holds an object without `__eq__`, whose copy would fail `is`, `==` and `in`."""
+    pending = [record]
+    if _has_only_identity(record) and (attributes := getattr(record, "__dict__", None)):
+        # The record's own class only carries its fields.
+        pending = [attributes]
+
+    # The values keep their ids from being reused.
+    seen: dict[int, object] = {}
+    while pending:
+        value = pending.pop()
+        if type(value) in IMMUTABLE or id(value) in seen or isinstance(value, _SAFE_TO_COPY):
+            continue
+        if _has_only_identity(value):
+            return True
+
+        seen[id(value)] = value
+        if isinstance(value, list | tuple | set | frozenset):
+            pending += value
+        elif (row := as_row(value)) is not None:
+            pending += [*row, *row.values()]
+    return False
+
+
+def _has_only_identity(value: object) -> bool:
+    return type(value).__eq__ is object.__eq__ and not isinstance(value, _SAFE_TO_COPY)
 
 
 def _with_plain_dicts(value: object) -> object:

@@ -123,6 +123,24 @@ def test_record_that_cannot_move_is_processed_in_place(kind: str) -> None:
     assert results == [(id, True) for id in range(12)]
 
 
+class Label:
+    def __init__(self, name: object) -> None:
+        self.name = name
+
+
+SPAM = Label("spam")
+
+
+def test_constant_in_a_record_keeps_its_identity() -> None:
+    rows = jr.from_items([1]).flat_map(lambda _: [{"labels": [SPAM]}])
+    assert rows.map(lambda row: SPAM in row["labels"], retries=1).collect(**RUN, mappers=2) == [True]
+
+
+def test_instances_of_a_plain_class_are_spread() -> None:
+    labels = jr.from_items([2]).flat_map(lambda count: map(Label, range(count)))
+    assert labels.map(lambda _: jr.task().partition, retries=1).collect(**RUN, mappers=2) == [0, 1]
+
+
 LATER_STEPS = {
     "select": lambda rows: rows.select("id"),
     "aggregate": lambda rows: rows.aggregate(total=jr.Sum("id")),
