@@ -135,6 +135,7 @@ class SendRecords(Operator, frozen=True):
     keeps_places: bool
     chain: tuple[Operator, ...] = ()
     feeds_output: bool = False  # The results of `chain` are only written, so their classes do not matter.
+    used_fields: tuple[str, ...] | None = None  # If known, the only fields of those results whose values are used.
 
     gives = "batches"
 
@@ -181,6 +182,8 @@ class SendRecords(Operator, frozen=True):
             # The pickle of a slice would include the whole table.
             return pickler.dump(copy_if_table(result))
         except BadValue:
+            if self.used_fields is not None and (row := as_row(result)) is not None:
+                return pickler.dump({name: row[name] if name in self.used_fields else None for name in row})
             if not self.feeds_output:
                 raise
             return pickler.dump(_with_plain_dicts(result))

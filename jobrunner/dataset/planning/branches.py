@@ -396,7 +396,12 @@ class Stages:
                 sender = sender.then(SendJson(keeps_places))
             elif _may_give_any_object(sender) and chain and len(resources) <= 1:
                 sender, edges = self.with_broadcasts(sender, branch.broadcasts)
-                send = SendRecords(keeps_places, _moved_chain(chain, edges), feeds_output=feeds_output)
+                send = SendRecords(
+                    keeps_places,
+                    _moved_chain(chain, edges),
+                    feeds_output=feeds_output,
+                    used_fields=_packed_fields(rest),
+                )
                 sender = replace(sender.then(send), resources=resources)
             else:
                 sender = sender.then(SendRecords(keeps_places))
@@ -510,6 +515,18 @@ def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:
         if operator.functions or extracts_fields or isinstance(operator, ToCount | Project):
             end = position + 1
     return tuple(operators[:end])
+
+
+def _packed_fields(operators: Sequence[Operator]) -> tuple[str, ...] | None:
+    """Return the fields whose values the operators use, if they only pack records for a shuffle."""
+    from jobrunner.dataset.records.transport import Pack
+
+    match [operator for operator in operators if not isinstance(operator, NoteFields)]:
+        case [Pack(used_fields=tuple(used)) as pack]:
+            keys = list(filter(None, [pack.key, pack.order, pack.argument]))
+            if all(key.columns is not None for key in keys):
+                return (*used, *(name for key in keys for name in key.columns or ()))
+    return None
 
 
 def _moved_chain(chain: Sequence[Operator], edges: Sequence[int]) -> tuple[Operator, ...]:

@@ -146,6 +146,7 @@ LATER_STEPS = {
     "aggregate": lambda rows: rows.aggregate(total=jr.Sum("id")),
     "sort": lambda rows: rows.sort("id", descending=True).select("id"),
     "join": lambda rows: rows.join(SOURCES["table"], on="id", broadcast=True).select("id", "parts"),
+    "shuffled join": lambda rows: rows.join(SOURCES["records"], on="id", broadcast=False).select("parts"),
     "batches": lambda rows: rows.select("id").map_batches(lambda batch: batch),
     "another function": lambda rows: rows.map(lambda row: row["id"], retries=1),
 }
