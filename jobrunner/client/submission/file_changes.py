@@ -233,7 +233,10 @@ class FileChanges:
 
         new_files = _by_directory(key for key in self.new if not is_http(key))
         absent = _by_directory(key for key, version in self._absent.items() if version.bytes)
-        found = self._entries.keys() - self._absent.keys()
+
+        # A compacted file may start with a loaded one, so a file that seems to have grown does not rule out a rewrite.
+        grown = {origin for origin, key in self._moves.items() if key in self.changed}
+        found = self._entries.keys() - self._absent.keys() - grown
         kept = _by_directory(key for key in found if (entry := self._entries[key]) and entry.bytes)
         for directory in sorted((new_files.keys() & absent.keys()) - kept.keys(), reverse=True):
             # Logs that rotation has deleted are accounted for.

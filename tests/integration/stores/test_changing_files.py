@@ -257,3 +257,14 @@ def test_each_line_is_loaded_once_or_the_run_is_refused(
             assert loaded == sorted(expected)
 
     check()
+
+
+def test_skipped_compaction_doubles_nothing_if_a_file_starts_with_a_loaded_one(landing: Landing) -> None:
+    for name in "abb":
+        landing.append(f"day=1/{name}")
+    landing.load()
+
+    landing.run("cd day=1 && cat a b | split -l 2 && rm a b")
+    for _ in range(2):
+        landing.append(f"day=2/{len(landing.written)}")
+        assert landing.load(on_changed="skip") == landing.written
