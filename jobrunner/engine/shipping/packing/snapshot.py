@@ -14,7 +14,6 @@ import io
 import linecache
 import logging
 import os
-import re
 import sys
 import traceback
 import zlib
@@ -59,6 +58,7 @@ from jobrunner.engine.shipping.loading.fingerprint import (
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
 from jobrunner.engine.shipping.loading.process_settings import read_log_levels, read_settings, read_variables
 from jobrunner.engine.shipping.loading.restore import Place
+from jobrunner.engine.shipping.packing import queries
 from jobrunner.engine.shipping.packing.local_modules import (
     code_of_unimported,
     imported_names,
@@ -80,13 +80,6 @@ READS_ANY_ATTRIBUTE = frozenset(
     {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
 )
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
-
-# pandas and DuckDB resolve globals in query strings.
-_READS_GLOBALS_IN_TEXT = frozenset({"query", "eval", "sql", "execute"})
-
-_VARIABLE_IN_TEXT = re.compile(r"@(?<!\w@)(\w+)")
-_TABLE_IN_TEXT = re.compile(r'\b(?:from|join)\s+"?(\w+)', re.IGNORECASE)
-_TABLE_PACKAGES = frozenset({"pandas", "polars", "pyarrow", "numpy", "duckdb", "_duckdb"})
 
 _METHODS = (FunctionType, staticmethod, classmethod, property)
 _CHUNK_BYTES = 1 << 20
@@ -255,15 +248,13 @@ class JobSnapshot(Fingerprinter):
             return
 
         text = self._reachable_text()
-        variables = set(_VARIABLE_IN_TEXT.findall(text))
         for module in self._query_modules:
-            namespace = vars(sys.modules[module])
-            names = variables & namespace.keys()
+            self._add_globals(module, sorted(queries.named_in(text, vars(sys.modules[module]))))
 
-            # Ordinary prose has the word "from" too, so only tables count there.
-            if tables := {name for name, value in namespace.items() if _is_table(value)}:
-                names |= tables.intersection(_TABLE_IN_TEXT.findall(text))
-            self._add_globals(module, sorted(names))
+        # As in "delay > @config.LIMIT".
+        attributes = queries.attributes_in(text)
+        for module in list(self._module_values):
+            self._add_globals(module, attributes)
 
     def _reachable_text(self) -> str:
         strings = self._strings = []
@@ -343,8 +334,12 @@ class JobSnapshot(Fingerprinter):
                 self._add_globals(module.__name__, _global_names_in(module))
             else:
                 self._add_globals(module.__name__, global_names(code))
-            if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
+            if not queries.QUERY_METHODS.isdisjoint(names):
                 self._query_modules[module.__name__] = None
+                if self.modules[module.__name__].is_importable:
+                    for owner, named in queries.named_in_computed_text(function, module):
+                        self._add_module(owner)
+                        self._add_globals(owner, sorted(named))
 
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
         """Add the job's modules that this code imports, including through modules that only tasks will import."""
@@ -729,13 +724,6 @@ def struct_options(cls: type[msgspec.Struct]) -> dict[str, object]:
 
 def _is_dunder(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
-
-
-def _is_table(value: object) -> bool:
-    """Return whether an SQL engine could read a global as a table. DuckDB also takes a dict of arrays."""
-    if type(value) is dict:
-        value = next(iter(value.values()), None)
-    return any(str(base.__module__).partition(".")[0] in _TABLE_PACKAGES for base in type(value).__mro__)
 
 
 def _global_names_in(module: ModuleType) -> list[str]:

@@ -360,13 +360,21 @@ def write_job(project: Project, *, top: str, value: str) -> None:  # noqa: F811
     ("top", "value"),
     [
         ("RULE = 'delay > @LIMIT'", "rows.query(RULE)"),
-        ("RULES = {'late': {'delay > @LIMIT'}}", "rows.eval(*RULES['late'])"),
-        ("def rule(text='delay > @LIMIT'): return text", "rows.query(rule())"),
+        ("import numpy; rates = numpy.array([LIMIT])", "rows.sql('from rows, rates')"),
+        ("import numpy; rates = numpy.array([LIMIT])", "rows.sql(f'from {rows.name}')"),
+        ("import flow as config", "rows.query('delay > @config.LIMIT'), rows.url.query, rows.model.eval()"),
         ("import numpy; rates = numpy.array([LIMIT]); SQL = 'select * from rates'", "rows.sql(SQL)"),
     ],
 )
 def test_global_in_the_text_of_a_query_is_reached(project: Project, top: str, value: str) -> None:  # noqa: F811
     write_job(project, top=f"LIMIT = 15; other = 70\n{top}", value=f"{value}, 'from other, me@other'")
+    assert changed_by(project, "15", "16")
+    assert not changed_by(project, "70", "71")
+
+
+@pytest.mark.parametrize("value", ["rows.query(f'delay > @{rows.name}')", "rows.eval(expr=rows.rule)"])
+def test_computed_query_reaches_the_data_of_its_module(project: Project, value: str) -> None:  # noqa: F811
+    write_job(project, top="LIMIT = 15\ndef other(): return 70", value=value)
     assert changed_by(project, "15", "16")
     assert not changed_by(project, "70", "71")
 

@@ -1,0 +1,136 @@
+"""The globals that a query can name, as in pandas' `"delay > @LIMIT"` or DuckDB's `"from batch, rates"`.
+
+The text of a query is *computed* unless it is a literal or a global string. It may then come from a parameter or a
+file, so it may name any data of its module.
+"""
+
+import ast
+import linecache
+import re
+from collections.abc import Iterator, Mapping, Set
+from functools import lru_cache
+from types import FunctionType, ModuleType
+
+from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
+from jobrunner.engine.shipping.packing.local_modules import is_local_module
+from jobrunner.support.bytecode import assigned_globals, global_names, nested_code
+
+_READS_VARIABLES = frozenset({"query", "eval"})
+QUERY_METHODS = _READS_VARIABLES | {"sql", "execute", "executemany", "from_query"}
+
+_VARIABLE_IN_TEXT = re.compile(r"@(?<!\w@)(\w+)")
+_ATTRIBUTES_IN_TEXT = re.compile(r"@(?<!\w@)\w+\.([\w.]+)")
+_TABLE_IN_TEXT = re.compile(r"""(?:\b(?:from|join|pivot|unpivot|summarize|table)\s|[,(])\s*["']?(\w+)""", re.IGNORECASE)
+_TABLE_PACKAGES = frozenset({"pandas", "polars", "pyarrow", "numpy", "duckdb", "_duckdb"})
+_DATA_PACKAGES = _TABLE_PACKAGES | {"argparse", "datetime", "decimal", "re", "types", "uuid"}
+_DATA_TYPES = (type(None), int, float, complex, str, bytes, list, tuple, set, frozenset, dict, range)
+
+
+def named_in(text: str, namespace: Mapping[str, object]) -> set[str]:
+    """Return the globals that `text` may name."""
+    names = namespace.keys() & _VARIABLE_IN_TEXT.findall(text)
+
+    # Ordinary prose has the word "from" too, so only tables count there.
+    if tables := {name for name, value in namespace.items() if _is_table(value)}:
+        names |= tables.intersection(_TABLE_IN_TEXT.findall(text))
+    return names
+
+
+def attributes_in(text: str) -> list[str]:
+    """Return the attributes that `text` reads from variables."""
+    return sorted({name for path in _ATTRIBUTES_IN_TEXT.findall(text) for name in path.split(".")})
+
+
+def named_in_computed_text(function: FunctionType, module: ModuleType) -> Iterator[tuple[str, set[str]]]:
+    """Yield (module name, globals) for the data that the computed queries of a function in `module` may name.
+
+    Globals that only the main program defines are left out. Tasks lack them, and so cannot see a wrong value.
+    """
+    source = "".join(linecache.getlines(function.__code__.co_filename))
+    methods = _methods_with_computed_text(function, source)
+    if not methods:
+        return
+
+    undefined = _main_program_names(source)
+    namespace = {name: value for name, value in vars(module).items() if name not in undefined}
+    if methods.isdisjoint(_READS_VARIABLES):
+        yield module.__name__, {name for name, value in namespace.items() if _is_table(value)}
+        return
+
+    yield module.__name__, {name for name, value in namespace.items() if _is_data(value)}
+    for imported in namespace.values():
+        if type(imported) is ModuleType and is_local_module(imported.__name__):
+            yield imported.__name__, {name for name, value in vars(imported).items() if _is_data(value)}
+
+
+def _methods_with_computed_text(function: FunctionType, source: str) -> set[str]:
+    code = function.__code__
+    lines = {line for nested in nested_code(code) for _, _, line in nested.co_lines()}
+    constants = {name for name in global_names(code) if type(function.__globals__.get(name)) is str}
+    constants -= assigned_globals(code)
+
+    methods = set()
+    for method, call in _query_calls(source):
+        match call.args:
+            case [ast.Constant(), *_]:
+                is_computed = False
+            case [ast.Name(id=name), *_]:
+                is_computed = name not in constants
+            case _:
+                is_computed = bool(call.args or call.keywords)
+        if is_computed and call.lineno in lines:
+            methods.add(method)
+    return methods
+
+
+@lru_cache(maxsize=8)
+def _query_calls(source: str) -> list[tuple[str, ast.Call]]:
+    calls = []
+    for node in ast.walk(_parse(source)):
+        match node:
+            case ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name)) if name in QUERY_METHODS:
+                calls.append((name, node))
+    return calls
+
+
+@lru_cache(maxsize=8)
+def _main_program_names(source: str) -> set[str]:
+    """Return the globals that a module assigns only under its main guard."""
+    module = _parse(source)
+    names = set[str]()
+    for statement in module.body:
+        if isinstance(statement, ast.If) and is_main_guard(statement):
+            variables = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
+            names.update(node.id for node in variables if isinstance(node.ctx, ast.Store))
+            statement.body = [ast.copy_location(ast.Pass(), statement)]
+        elif isinstance(statement, ast.ImportFrom) and statement.names[0].name == "*":
+            return set()
+
+    imported = compile(module, "<module>", "exec", dont_inherit=True)
+    return names - {*imported.co_names, *assigned_globals(imported)}
+
+
+def _parse(source: str) -> ast.Module:
+    try:
+        return parse_module(source)
+    except SyntaxError:
+        # The file was edited after its import.
+        return parse_module("")
+
+
+def _is_data(value: object) -> bool:
+    """Return whether a global is a value to compute with, unlike code or a library's client."""
+    cls = type(value)
+    is_job_instance = cls.__module__ == "__main__" or is_local_module(cls.__module__)
+    return is_job_instance or issubclass(cls, _DATA_TYPES) or _is_from(cls, _DATA_PACKAGES)
+
+
+def _is_table(value: object) -> bool:
+    """Return whether an SQL engine could read a global as a table. DuckDB also takes a dict of arrays."""
+    if type(value) is dict:
+        value = next(iter(value.values()), None)
+    return _is_from(type(value), _TABLE_PACKAGES)
+
+
+def _is_from(cls: type, packages: Set[str]) -> bool:
+    return any(str(base.__module__).partition(".")[0] in packages for base in cls.__mro__)
