@@ -46,6 +46,13 @@ def object_starts(line: bytes) -> list[int]:
     return starts
 
 
+def has_separated_objects(line: bytes) -> bool:
+    """Return whether a line starts with two complete objects that have other text between them, such as a comma."""
+    *complete, rest_start = object_starts(line)
+    _, brace, after_brace = line[rest_start:].partition(b"{")
+    return bool(complete) and len(object_starts(brace + after_brace)) > 1
+
+
 def may_hide_objects(line: bytes, *, rest_start: int, is_whole_file: bool) -> bool:
     """Return whether complete objects may follow the malformed text at `rest_start`, in the same line."""
     rest = line[rest_start:].rstrip()

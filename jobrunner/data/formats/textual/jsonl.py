@@ -64,6 +64,7 @@ from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema
 from jobrunner.data.formats.textual.json_documents import (
     ADJACENT_BRACES,
     DocumentLines,
+    has_separated_objects,
     is_document,
     may_hide_objects,
     object_starts,
@@ -324,12 +325,14 @@ class JsonReader(LineReader):
             if is_whole_file or ADJACENT_BRACES.search(line):
                 starts = object_starts(line)
                 if may_hide_objects(line, rest_start=starts[-1], is_whole_file=is_whole_file):
-                    offset = self._offset + line_start + starts[-1]
-                    reason = "it cannot be skipped, because no newline separates it from the next one; repair the file"
-                    message = f"{self.url}: the JSON object at byte {offset} is malformed; {reason}"
-                    raise BadInput(message, url=self.url, offset=offset)
+                    raise self._unskippable_error(self._offset + line_start + starts[-1])
                 yield from (line_start + start for start in starts[1:] if start < len(line))
             line_start += len(line) + 1
+
+    def _unskippable_error(self, offset: int) -> BadInput:
+        reason = "it cannot be skipped, because no newline separates it from the next one; repair the file"
+        message = f"{self.url}: the JSON object at byte {offset} is malformed; {reason}"
+        return BadInput(message, url=self.url, offset=offset)
 
     def _open(self) -> tuple[BinaryIO, int, int, int]:
         file, size, start, end = super()._open()
@@ -501,7 +504,10 @@ class JsonReader(LineReader):
         try:
             return json.loads(line, parse_float=parse_float)
         except (ValueError, RecursionError) as error:
-            raise self._error(index, str(error)) from error
+            bad_record = self._error(index, str(error))
+            if has_separated_objects(line.encode(errors="replace")):
+                raise self._unskippable_error(bad_record.fields["offset"]) from error
+            raise bad_record from error
 
     def _convert_numbers(self, value: object, kind: str, index: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""

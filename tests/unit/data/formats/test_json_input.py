@@ -190,3 +190,10 @@ def test_malformed_object_takes_no_other_with_it(tmp_path: Path, malformed: str,
     path = write(tmp_path / "a", '{"n":1}' * before + malformed + '{"n":2}' * after)
     with pytest.raises(BadInput, match="cannot be skipped"):
         read_file(JsonLines(), path, skip_record=lambda *_: None)
+
+
+@pytest.mark.parametrize("separator", [",", "xx"])
+def test_objects_with_text_between_them_are_not_one_bad_record(tmp_path: Path, separator: str) -> None:
+    path = write(tmp_path / "a", '{"n":0}\n{"n":1}' + separator + '{"n":2}\n{"n":3}\n')
+    with pytest.raises(BadInput, match=r"at byte 8 .*cannot be skipped"):
+        read_file(JsonLines(), path, skip_record=lambda *_: None)
