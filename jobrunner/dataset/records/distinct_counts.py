@@ -7,11 +7,11 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import reduce
-from operator import itemgetter
 from typing import cast
 
 from msgspec.structs import replace
 
+from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.dataset.records.folds import Partials, fold_of
 from jobrunner.dataset.records.grouping import Aggregation
@@ -42,7 +42,7 @@ class ByValueBucket(Operator, frozen=True):
     def run(self, items: Iterator[Pair]) -> Iterator[Pair]:
         seen = {position: dict[bytes, None]() for position in _positions(self.aggregation)}
         size = 0
-        for partials in self.aggregation.combine((), map(itemgetter(1), items)):
+        for partials in self.aggregation.combine((), _copied_values(items)):
             for position, values in seen.items():
                 for state in cast("tuple[list[bytes], ...]", partials[position]):
                     values.update(dict.fromkeys(state))
@@ -55,6 +55,13 @@ class ByValueBucket(Operator, frozen=True):
                 yield from _drain(seen)
                 size = 0
         yield from _drain(seen)
+
+
+def _copied_values(pairs: Iterator[Pair]) -> Iterator[object]:
+    """Yield values that are safe to buffer, although a function may change and yield the same object again."""
+    copy_if_mutable = object_reuse.copy_if_mutable
+    for _, value in pairs:
+        yield value if type(value) is Partials else copy_if_mutable(value)
 
 
 def _drain(seen: dict[int, dict[bytes, None]]) -> Iterator[Pair]:

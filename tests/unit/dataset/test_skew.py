@@ -142,3 +142,14 @@ def test_functions_are_called_once_for_each_row(tmp_path: Path, kind: str) -> No
         rows.aggregate(values=jr.Distinct(value)),
     ):
         assert result.write_parquet(tmp_path / "out", inline=True, mode="overwrite").counters["calls"] == 100
+
+
+def test_reducer_beside_a_distinct_count_sees_each_state_of_a_reused_list() -> None:
+    def refill(count: int) -> Iterator[dict[str, object]]:
+        items = [0]
+        for number in range(count):
+            items[0] = number
+            yield {"number": number, "items": items}
+
+    totals = jr.from_items([3]).flat_map(refill).aggregate(numbers=jr.Distinct("number"), lists=jr.Collect("items"))
+    assert totals.collect(inline=True) == [{"numbers": 3, "lists": [[0], [1], [2]]}]
