@@ -81,6 +81,7 @@ from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.portability import machine_bytes, private_bytes
+from jobrunner.support.system.time_limit import OutOfTime, time_limit, within_time_limit
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.handle import JobResult
@@ -88,6 +89,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PREVIEW_ROWS = 10
+_PREVIEW_S = 10
 _OBJECT_BYTES_MIN = 100  # For each collected row, or each line that encodes one.
 _UNSHARED_DIRECTORY_MESSAGE = (
     "output: collect(), materialize() and the like put their result in a temporary directory, which the workers' hosts "
@@ -481,7 +483,7 @@ def _scan_in_process(plan: ResolvedPlan, limit: LimitNode) -> pa.Table:
     pruned_source = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
     operators = branch.head(limit.count).operators
     try:
-        batches = list(Fused(operators, "batches", "batches")(pruned_source.read()))
+        batches = list(Fused(operators, "batches", "batches")(within_time_limit(pruned_source.read())))
     except TaskError as error:
         if record := describe_failure(error).record:
             error.add_note(f"the record was {record}")
@@ -586,7 +588,13 @@ def _preview_html(node: LimitNode) -> str:
         # A single task stops reading as soon as a limit is reached.
         options |= {"inline": True, "slots": 1, "mappers": 1}
 
-    records = Runs(node).first_rows(node, options)
+    # The size of the input does not show that a join multiplies rows, or that a filter rarely matches.
+    try:
+        with time_limit(_PREVIEW_S):
+            records = Runs(node).first_rows(node, options)
+    except OutOfTime:
+        return f"<p>Call <code>show()</code> to see rows. They were not ready after {_PREVIEW_S} seconds.</p>"
+
     if not isinstance(records, list):
         from jobrunner.dataset.tables.columns import shown_row
 

@@ -21,6 +21,7 @@ from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, MapResult, OutputResult, Start
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.support.system.time_limit import check_time_limit
 
 _DIRECTORY_ID = "replay"  # Placeholder for a worker's directory id.
 
@@ -94,6 +95,7 @@ class LocalAttempts:
 
     def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapResult | OutputResult:
         """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
+        check_time_limit()
         spec = self._specs[attempt.stage]
         if attempt.partition >= (tasks := self.tasks_of(spec.name)):
             raise SpecError(f"{attempt}: stage {spec.name} has tasks 0 to {tasks - 1}")
@@ -122,7 +124,7 @@ class LocalAttempts:
             finished=self.finished,
         )
 
-        done = self._code[spec.name].run_attempt(run, lambda: None, None)
+        done = self._code[spec.name].run_attempt(run, check_time_limit, None)
         if isinstance(done, MapResult):
             self._map_results[attempt] = done
         return done

@@ -6,6 +6,7 @@ ownership       checks that no other user can change a file that we trust
 directory_watch detects that a daemon's directory was deleted or replaced
 signals         signal handlers for the duration of a `with` block
 clock           a replaceable clock
+time_limit      stops work in this thread that takes too long
 forker          forks children for a process that has started threads
 event_loop, gc_pause, gc_freezing, hash_seed, imports: the setup of a process
 """

@@ -12,7 +12,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.formats.textual import csv_schema
-from jobrunner.dataset import local_execution
+from jobrunner.dataset import local_execution, results
 from jobrunner.dataset.expressions.arguments import literal_value
 
 
@@ -47,6 +47,14 @@ def test_display_has_true_rows_or_none(
     with mock.patch.object(local_execution, "_DISPLAY_BYTES_MAX", 100):
         html = query(flights)._repr_html_()
     assert (cell not in html) == ("show()" in html) == reads_all
+
+
+def test_display_gives_up_at_its_time_limit_but_actions_do_not(flights: jr.Dataset) -> None:
+    last = flights.filter(jr.col("delay") == 4_999)
+    with mock.patch.object(results, "_PREVIEW_S", 0):
+        assert "not ready" in last._repr_html_()
+        assert "not ready" in last.sort("delay")._repr_html_()
+        assert last.count(inline=True) == 1
 
 
 def test_csv_is_sampled_again_only_if_it_or_its_options_change(tmp_path: Path) -> None:
