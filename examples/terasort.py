@@ -14,14 +14,14 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
-from jobrunner import Each, Job, Records, TotalOrder, batch
+from jobrunner import FixedLength, Identity, Job, TotalOrder, batch
 
 LENGTH, KEY = 100, 10
 
 
 @batch
 def record(records: pa.RecordBatch) -> pa.RecordBatch:
-    """Return the batch unchanged, since Records(100, 10) already provides the key and value columns."""
+    """Return the batch unchanged, since FixedLength(100, 10) already provides the key and value columns."""
     return records
 
 
@@ -32,12 +32,12 @@ def line_as_key(lines: pa.RecordBatch) -> pa.RecordBatch:
 
 job = Job(
     map=record,
-    reduce=Each(),
+    reduce=Identity(),
     partition=TotalOrder(),
-    input_format=Records(LENGTH, KEY),
-    output_format=Records(LENGTH),
+    input_format=FixedLength(LENGTH, KEY),
+    output_format=FixedLength(LENGTH),
 )
-lines = Job(map=line_as_key, reduce=Each(), partition=TotalOrder(), output_format="lines")
+lines = Job(map=line_as_key, reduce=Identity(), partition=TotalOrder(), output_format="lines")
 
 
 def generate(directory: Path, mib: int, seed: int) -> None:

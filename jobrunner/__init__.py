@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from jobrunner.connectors.orc.format import Orc
     from jobrunner.connectors.sequence_file import SequenceFile
     from jobrunner.connectors.warc.format import Warc
-    from jobrunner.data.formats.binary.fixed_length import Records
+    from jobrunner.data.formats.binary.fixed_length import FixedLength
     from jobrunner.data.formats.binary.whole_files import File, Files
     from jobrunner.data.formats.inputs import (
         ByteRange,
@@ -97,9 +97,9 @@ if TYPE_CHECKING:
     from jobrunner.engine.functions.reducers import (
         Collect,
         Count,
-        Distinct,
-        Each,
+        CountDistinct,
         First,
+        Identity,
         Max,
         Mean,
         Min,
@@ -113,20 +113,20 @@ if TYPE_CHECKING:
     from jobrunner.protocol.run_options import RunOptions
     from jobrunner.protocol.run_report import RunReport
     from jobrunner.support.errors import (
-        Compacted,
+        ClusterUnavailable,
         CorruptData,
-        Fatal,
         JobKilled,
         JobrunnerError,
         LockBusy,
         LockInDoubt,
         LockLost,
+        NonRetryableError,
+        OutcomeUnknown,
         OutputBusy,
-        Refused,
+        RequestRefused,
+        RevisionCompacted,
         SpecError,
         TaskError,
-        Unavailable,
-        Unknown,
         UnknownJob,
     )
 
@@ -134,18 +134,18 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 __all__ = [
-    "Aggregate", "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted",
-    "CompactionReport", "CorruptData", "Count", "Csv", "Database", "Dataset", "Delta", "Distinct", "Each", "Expression",
-    "Fatal", "File", "FileInputFormat", "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat",
-    "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy",
-    "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet",
-    "Quantile", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunOptions",
-    "RunReport", "SequenceFile", "SpecError", "Std", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder",
-    "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "concat_list",
-    "concat_str", "configure", "counter", "dense_rank", "from_arrow", "from_epoch", "from_items", "lit",
-    "max_horizontal", "min_horizontal", "named_output", "open_output", "param", "rank", "read", "read_csv",
-    "read_database", "read_delta", "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "row_number",
-    "struct", "task", "when", "whole_split",
+    "Aggregate", "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "ClusterUnavailable", "Collect",
+    "CompactionReport", "CorruptData", "Count", "CountDistinct", "Csv", "Database", "Dataset", "Delta", "Expression",
+    "File", "FileInputFormat", "Files", "First", "FixedLength", "GroupedDataset", "Iceberg", "Identity", "Input",
+    "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock",
+    "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "NonRetryableError", "Orc", "OutcomeUnknown", "Output",
+    "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader", "RecordWriter",
+    "RequestRefused", "RevisionCompacted", "RowWriter", "RunOptions", "RunReport", "SequenceFile", "SpecError", "Std",
+    "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col",
+    "compact", "concat_list", "concat_str", "configure", "counter", "dense_rank", "from_arrow", "from_epoch",
+    "from_items", "lit", "max_horizontal", "min_horizontal", "named_output", "open_output", "param", "rank", "read",
+    "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json", "read_parquet", "read_text",
+    "row_number", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _NAMES_BY_MODULE = {
@@ -166,8 +166,9 @@ _NAMES_BY_MODULE = {
         "read_json", "read_parquet", "read_text",
     ),
     "jobrunner.support.errors": (
-        "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
-        "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
+        "ClusterUnavailable", "CorruptData", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
+        "NonRetryableError", "OutcomeUnknown", "OutputBusy", "RequestRefused", "RevisionCompacted", "SpecError",
+        "TaskError", "UnknownJob",
     ),
     "jobrunner.dataset.expressions.tree": (
         "Expression", "coalesce", "col", "concat_list", "concat_str", "dense_rank", "from_epoch", "lit",
@@ -176,13 +177,14 @@ _NAMES_BY_MODULE = {
     "jobrunner.dataset.expressions.user_functions": ("apply",),
     "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
     "jobrunner.engine.functions.reducers": (
-        "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Std", "Sum", "TopK",
+        "Collect", "Count", "CountDistinct", "First", "Identity", "Max", "Mean", "Min", "Quantile", "Std", "Sum",
+        "TopK",
     ),
     "jobrunner.engine.functions.total_order": ("TotalOrder",),
     "jobrunner.data.formats.tabular.arrow_ipc": ("Arrow",),
     "jobrunner.connectors.avro.format": ("Avro",),
     "jobrunner.data.formats.textual.csv": ("Csv",),
-    "jobrunner.data.formats.binary.fixed_length": ("Records",),
+    "jobrunner.data.formats.binary.fixed_length": ("FixedLength",),
     "jobrunner.connectors.database.format": ("Database",),
     "jobrunner.data.formats.inputs": (
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",

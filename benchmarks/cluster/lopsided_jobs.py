@@ -108,7 +108,7 @@ def _datasets(data: Path) -> "dict[str, jr.Dataset]":
         "null-join": with_names("member", "outer"),
         "self-join": pairs.groupby(["item", "item_2"]).aggregate(n=jr.Count()),
         "hot-sort": events.select("id", "session", "account").sort("account"),
-        "count-distinct": events.aggregate(n=jr.Distinct("session")),
+        "count-distinct": events.aggregate(n=jr.CountDistinct("session")),
         "hot-quantiles": events.groupby("country").aggregate(**quantiles),
         "share-of-total": events.select("id", "session", is_large=jr.col("cents") / jr.Sum("cents").over() > 1e-7),
         "row-number": numbered(),

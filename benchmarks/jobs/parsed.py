@@ -78,7 +78,7 @@ def with_jobrunner(trial: Trial, schema: type | None = Hit) -> None:
         "convert": hits,
         "traffic": hits.filter(c("status") == 200).groupby("page").aggregate(views=jr.Count()),
         "profiles": hits.groupby("visitor").aggregate(
-            n=jr.Count(), first=jr.Min("seen"), largest=jr.Max("size"), pages=jr.Distinct("page")
+            n=jr.Count(), first=jr.Min("seen"), largest=jr.Max("size"), pages=jr.CountDistinct("page")
         ),
         "enrich": hits.join(jr.read_parquet(trial.data / "visitors.parquet"), on="visitor"),
         "order": hits.sort(["visitor", "seen"]),

@@ -69,7 +69,7 @@ def by_type() -> Dataset:
 @workload("select type, count(*) as n, count(distinct actor.id) as users from 'archive.json' group by all")
 def users() -> Dataset:
     events = archive().with_columns(user=field("actor", "id"))
-    return events.groupby("type").aggregate(n=jr.Count(), users=jr.Distinct("user"))
+    return events.groupby("type").aggregate(n=jr.Count(), users=jr.CountDistinct("user"))
 
 
 @workload(

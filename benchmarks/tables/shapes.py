@@ -160,7 +160,7 @@ def many_partitions() -> Dataset:
     "select shop, count(distinct visitor) as visitors, count(distinct url) as urls from 'events.parquet' group by all"
 )
 def two_distincts() -> Dataset:
-    return events().groupby("shop").aggregate(visitors=jr.Distinct("visitor"), urls=jr.Distinct("url"))
+    return events().groupby("shop").aggregate(visitors=jr.CountDistinct("visitor"), urls=jr.CountDistinct("url"))
 
 
 @workload("select visitor, list(cents order by id) as cents from 'events.parquet' group by all")

@@ -15,7 +15,7 @@ from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.engine.functions.aggregate import Aggregate, check_aggregate, is_fold
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import Count, Each, First, Max, Min, Sum
+from jobrunner.engine.functions.reducers import Count, First, Identity, Max, Min, Sum
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import is_async, is_batch, is_fused, is_stage_function
 from jobrunner.engine.functions.user_function import check_constructor
@@ -57,7 +57,8 @@ class Step:
     Args:
         map: `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
         reduce: `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
-            reducer: Sum(), Count(), Min(), Max(), Mean(), Std(), Distinct(), TopK(n), First(), Collect(), Each().
+            reducer: Sum(), Count(), Min(), Max(), Mean(), Std(), CountDistinct(), TopK(n), First(), Collect(),
+            Identity().
         combine: Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
         partition: `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
             sort the output across all parts.
@@ -312,8 +313,8 @@ class Job(JobDefinition):
             SpecError: The job, an option, the input or the output is invalid. The job has not started.
             TaskError: The job failed.
             JobKilled: The job was killed.
-            Unavailable: No master responded in time.
-            Unknown: The job may or may not have been accepted. With `job_id`, a run is always safe to repeat.
+            ClusterUnavailable: No master responded in time.
+            OutcomeUnknown: The job may or may not have been accepted. With `job_id`, a run is always safe to repeat.
         """
         # Workers import Job too, and do not need the client.
         from jobrunner.client.launch.from_python import run_from_python
@@ -478,7 +479,7 @@ class Job(JobDefinition):
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last_reduce = steps[-1].reduce
         reason = part_sink(main_format).rows_only_reason()
-        if reason and (is_fold(last_reduce) or isinstance(last_reduce, Each)):
+        if reason and (is_fold(last_reduce) or isinstance(last_reduce, Identity)):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce={last_reduce} gives (key, value) pairs, but {reason}; use {fix}")
 

@@ -25,7 +25,7 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import family_of, ip_of, parse_host_port, split_address
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.signals import signal_handler
 
@@ -50,7 +50,7 @@ class BindAddress(msgspec.Struct, frozen=True):
 
 
 def master_address(master: Daemon, settings: Settings) -> BindAddress:
-    """Return a master's bind address, waiting for DNS. Raises SpecError or Unavailable."""
+    """Return a master's bind address, waiting for DNS. Raises SpecError or ClusterUnavailable."""
     bind, bind_port = parse_host_port(settings.cluster.bind, "--bind (cluster.bind)")
     if bind:
         check_hosts([bind], settings)
@@ -60,7 +60,7 @@ def master_address(master: Daemon, settings: Settings) -> BindAddress:
 
 
 def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
-    """Return a worker's bind and advertised addresses, waiting for DNS. Raises SpecError or Unavailable."""
+    """Return a worker's bind and advertised addresses, waiting for DNS. Raises SpecError or ClusterUnavailable."""
     section = settings.worker
     host, host_port = parse_host_port(section.host, "--host (worker.host)")
     bind, bind_port = parse_host_port(section.bind, "--bind (worker.bind)")
@@ -98,7 +98,7 @@ def _is_wildcard(host: str) -> bool:
 
 
 def _listening_host(host: str) -> str:
-    """Return the IP address to bind for `host`. Raises Unavailable if a name has no address on this machine."""
+    """Return the IP address to bind for `host`. Raises ClusterUnavailable if a name has no address on this machine."""
     if ip_of(host):
         return host
     if is_loopback(host):
@@ -106,7 +106,7 @@ def _listening_host(host: str) -> str:
     resolved = _resolve(host)
     local = [address for address in resolved if _is_local(address)]
     if not local:
-        raise Unavailable(
+        raise ClusterUnavailable(
             f"{host} resolves to {', '.join(resolved)}, which is not an address of this machine (behind NAT, add "
             "--bind 0.0.0.0)"
         )
@@ -120,7 +120,7 @@ def _listening_host(host: str) -> str:
 def _default_host(masters: Sequence[str]) -> str:
     """Return the host that a worker advertises by default: its address on the route to the masters.
 
-    Raises Unavailable if there is no route yet.
+    Raises ClusterUnavailable if there is no route yet.
     """
     if all(map(is_loopback, masters)):
         return masters[0]
@@ -130,7 +130,7 @@ def _default_host(masters: Sequence[str]) -> str:
     for master in masters:
         try:
             destinations = _resolve(master)
-        except Unavailable as error:
+        except ClusterUnavailable as error:
             problems.append(str(error))
             continue
 
@@ -146,15 +146,15 @@ def _default_host(masters: Sequence[str]) -> str:
     # The name of a master on this machine also reaches this worker.
     if local_master:
         return local_master
-    raise Unavailable(f"cannot find the address of this worker without --host: {'; '.join(problems)}")
+    raise ClusterUnavailable(f"cannot find the address of this worker without --host: {'; '.join(problems)}")
 
 
 def _resolve(host: str) -> list[str]:
-    """Return the IP addresses of `host`. Raises Unavailable: at boot, even "no such name" may be temporary."""
+    """Return the IP addresses of `host`. Raises ClusterUnavailable: at boot, even "no such name" may be temporary."""
     try:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise Unavailable(f"cannot resolve {host}: {error.strerror}") from None
+        raise ClusterUnavailable(f"cannot resolve {host}: {error.strerror}") from None
     return list(dict.fromkeys(str(address[0]) for *_, address in entries))
 
 
@@ -182,16 +182,16 @@ def _source_address(destination: str) -> str:
 
 
 def _wait_for(look_up: Callable[[], T]) -> T:
-    """Retry `look_up` while it raises Unavailable, logging the reason. SIGTERM exits with status 0."""
+    """Retry `look_up` while it raises ClusterUnavailable, logging the reason. SIGTERM exits with status 0."""
     deadline = time.monotonic() + _WAIT_S_MAX
     next_warning_at = 0.0
     with signal_handler(lambda *_: sys.exit(0), signal.SIGTERM):
         while True:
             try:
                 return look_up()
-            except Unavailable as error:
+            except ClusterUnavailable as error:
                 if time.monotonic() >= deadline:
-                    raise Unavailable(f"{error}; gave up after {_WAIT_S_MAX:g} s") from None
+                    raise ClusterUnavailable(f"{error}; gave up after {_WAIT_S_MAX:g} s") from None
                 if time.monotonic() >= next_warning_at:
                     next_warning_at = time.monotonic() + _WARNING_INTERVAL_S
                     logger.warning("%s; retrying", error)

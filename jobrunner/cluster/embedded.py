@@ -39,7 +39,7 @@ from jobrunner.cluster.run_directory import RunDirectory, killed_runs
 from jobrunner.cluster.web.access.run_link import run_link
 from jobrunner.engine.resume.retention import cache_store, expire  # The finished work in the user's cache.
 from jobrunner.protocol.rpc.address import split_address
-from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system import portability
@@ -292,7 +292,7 @@ class EmbeddedLauncher:
             remove_tree(str(path))
             os.close(directory_lock)
             if isinstance(error, OSError) and not isinstance(error, JobrunnerError):
-                raise Unavailable(f"cannot start a cluster in {path}: {error}") from error
+                raise ClusterUnavailable(f"cannot start a cluster in {path}: {error}") from error
             raise
         return cluster
 

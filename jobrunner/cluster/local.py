@@ -31,7 +31,14 @@ from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import ClusterInfo, WorkerState, fetch_cluster_info
-from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
+from jobrunner.support.errors import (
+    ClusterUnavailable,
+    CorruptData,
+    JobrunnerError,
+    LogTooNew,
+    SpecError,
+    StorageFailed,
+)
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.hash_seed import environment_with_hash_seed
 from jobrunner.support.system.portability import process_start_time
@@ -44,9 +51,9 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
     """Start a cluster, or its missing daemons, and return once it accepts jobs.
 
     An existing cluster keeps its masters, settings and slots, but gains workers if `workers` is larger. Raises
-    SpecError (bad directory, port or consensus settings) or Unavailable (no leader in time) with the reason from the
-    logs, after stopping the daemons that this call started. If the cluster accepts jobs although some daemons fail to
-    start, the others keep running and the error notes this.
+    SpecError (bad directory, port or consensus settings) or ClusterUnavailable (no leader in time) with the reason from
+    the logs, after stopping the daemons that this call started. If the cluster accepts jobs although some daemons fail
+    to start, the others keep running and the error notes this.
     """
     # A worker that imports the user's script must not start another cluster.
     refuse_during_import()
@@ -247,7 +254,7 @@ async def _wait_until_ready(cluster: ClusterDir, timeout_s: float) -> list[Jobru
 
             try:
                 info = await fetch_cluster_info(lambda request: masters.call(request, deadline_s=call_timeout_s))
-            except Unavailable:
+            except ClusterUnavailable:
                 missing = None
                 _check_startup(cluster, has_leader=False)
                 continue
@@ -261,8 +268,8 @@ async def _wait_until_ready(cluster: ClusterDir, timeout_s: float) -> list[Jobru
         await masters.close()
 
     if missing is None:
-        raise Unavailable(f"no leader elected after {timeout_s:g} s: see {cluster.path}/master-*/master.log")
-    late: list[JobrunnerError] = [Unavailable(f"{text} after {timeout_s:g} s") for text in missing]
+        raise ClusterUnavailable(f"no leader elected after {timeout_s:g} s: see {cluster.path}/master-*/master.log")
+    late: list[JobrunnerError] = [ClusterUnavailable(f"{text} after {timeout_s:g} s") for text in missing]
     return [*_check_startup(cluster), *late]
 
 
@@ -314,7 +321,7 @@ def start_error(cluster: ClusterDir, role: str, daemon: Daemon) -> JobrunnerErro
     for error_class in (SpecError, CorruptData, StorageFailed, LogTooNew):
         if error_class.exit_status == status:
             return error_class(text)
-    return Unavailable(text)
+    return ClusterUnavailable(text)
 
 
 def _log_of(cluster: ClusterDir, role: str, daemon: Daemon) -> Path:

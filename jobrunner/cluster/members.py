@@ -30,7 +30,7 @@ from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import ClusterInfo
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 
 Log = Callable[[str], None]
 
@@ -67,7 +67,7 @@ def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log:
     """Add a master to the group and return once it is a voter.
 
     If `master_id` is None, resume an interrupted addition, or else use the lowest unused id. Raises SpecError,
-    MemberRefused, or Unavailable if the group is unreachable or the master does not catch up.
+    MemberRefused, or ClusterUnavailable if the group is unreachable or the master does not catch up.
     """
 
     async def work(cluster: ClusterDir) -> None:
@@ -85,7 +85,7 @@ def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log:
 def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Log) -> None:
     """Replace the lost master `master_id` with a new member and directory. Return once the old member is removed.
 
-    Raises SpecError if there is no such master or its process is alive, Unavailable, or MemberRefused.
+    Raises SpecError if there is no such master or its process is alive, ClusterUnavailable, or MemberRefused.
     """
 
     async def work(cluster: ClusterDir) -> None:
@@ -119,7 +119,7 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
 def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: Log) -> None:
     """Remove a master, given by id or UUID, from the group. Then stop its process and rename its directory.
 
-    Raises SpecError, Unavailable, or MemberRefused if it is the last voter or too few others are reachable.
+    Raises SpecError, ClusterUnavailable, or MemberRefused if it is the last voter or too few others are reachable.
     """
 
     async def leave(cluster: ClusterDir) -> tuple[str, int]:
@@ -175,10 +175,10 @@ async def promote(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, check
         try:
             await group.call(PromoteMaster(daemon.member), deadline_s=settings.probe_timeout_s)
             return
-        except Unavailable as error:
+        except ClusterUnavailable as error:
             check_alive()
             if time.monotonic() > deadline:
-                raise Unavailable(
+                raise ClusterUnavailable(
                     f"master {daemon.id} did not catch up in time and is still a learner: {error}"
                 ) from None
 

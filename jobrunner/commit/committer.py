@@ -154,7 +154,7 @@ class OutputCommitter(ABC):
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptFiles:
         """Start an attempt, whose files no other attempt shares. `token` is its fencing token, unique within the job.
 
-        May raise Refused if the attempt has already run, and StagingGone if the staging directory is gone.
+        May raise RequestRefused if the attempt has already run, and StagingGone if the staging directory is gone.
         """
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:  # noqa: B027 - see `discards_eagerly`

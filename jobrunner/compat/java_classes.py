@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.compat.lines import INTERNAL_FIELDS, INTERNAL_SEPARATOR, groups_of, runs_of
 from jobrunner.compat.workspace import Workspace
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 
 _FIELD_RANGE = re.compile(r"(\d{1,4})|(\d{0,4})-(\d{0,4})", re.ASCII)
 
@@ -71,17 +71,22 @@ _AGGREGATORS_BY_LOWER_CASE = {name.lower().encode(): function for name, function
 
 
 def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-    """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`. Raises Fatal."""
+    """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`.
+
+    Raises NonRetryableError.
+    """
     for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):  # Groups adjacent lines by key.
         kind, colon, name = key.partition(b":")
         aggregator = _AGGREGATORS_BY_LOWER_CASE.get(kind.lower())
         if not colon or aggregator is None:
             form = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
-            raise Fatal(f"reducer aggregate: the key {key!r:.200} must have the form {form}")
+            raise NonRetryableError(f"reducer aggregate: the key {key!r:.200} must have the form {form}")
         try:
             yield name + INTERNAL_SEPARATOR + aggregator(values) + b"\n"
         except ValueError as error:
-            raise Fatal(f"reducer aggregate: a value of the key {key!r:.200} is not a number: {error}") from None
+            raise NonRetryableError(
+                f"reducer aggregate: a value of the key {key!r:.200} is not a number: {error}"
+            ) from None
 
 
 class FieldSelection(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ from jobrunner.compat.lines import (
 from jobrunner.compat.workspace import Workspace
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.engine.runtime.user_code import with_progress
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 
 Pair = tuple[Any, Any]
 Read = Callable[[bytes], Pair]
@@ -366,7 +366,9 @@ class _UnreadableStdin(io.RawIOBase):
     """The job's stdin. Reading it raises, because an empty stream would silently give a wrong result."""
 
     def readinto(self, buffer: Any) -> NoReturn:
-        raise Fatal("the job reads self.stdin, but gets its input only through its functions; use mapper_raw() instead")
+        raise NonRetryableError(
+            "the job reads self.stdin, but gets its input only through its functions; use mapper_raw() instead"
+        )
 
 
 def _text_stream(raw: io.RawIOBase, errors: str) -> io.TextIOWrapper:

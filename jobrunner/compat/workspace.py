@@ -15,7 +15,7 @@ from jobrunner.compat.properties import environment_of
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
 from jobrunner.protocol.values import TaskKind
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.plan_values import InputFile
 
 # How much of the end of stderr is kept for a failure message.
@@ -86,10 +86,12 @@ class Workspace(contextlib.ExitStack):
                 os.chmod(path, 0o555)
 
     def refuse_extra_output(self) -> None:
-        """Raise Fatal if the task has written files that Hadoop would add to the job's output."""
+        """Raise NonRetryableError if the task has written files that Hadoop would add to the job's output."""
         if names := sorted(os.listdir(self._extra_output)):
             fix = "write only to stdout, or use Job(outputs=...) for several outputs"
-            raise Fatal(f"mapreduce_task_output_dir is not supported, but the task wrote {names[0]!r} there; {fix}")
+            raise NonRetryableError(
+                f"mapreduce_task_output_dir is not supported, but the task wrote {names[0]!r} there; {fix}"
+            )
 
     def reporter(self) -> "Reporter":
         """Return a new stream for a filter's stderr."""

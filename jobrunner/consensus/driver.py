@@ -44,7 +44,7 @@ from jobrunner.consensus.core.state import RandomSource
 from jobrunner.consensus.storage.log_writer import DurableSave, LogWriter
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import LogStore
-from jobrunner.support.errors import JobrunnerError, NotLeader, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, NotLeader, OutcomeUnknown
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import Clock
 
@@ -92,7 +92,7 @@ class PendingProposals:
         self._term = proposal.term
 
     def check_leadership(self) -> None:
-        """Fail proposals with Unknown if leadership was lost, since another leader may still commit them.
+        """Fail proposals with OutcomeUnknown if leadership was lost, since another leader may still commit them.
 
         Committed entries stay pending, because this member is about to apply them.
         """
@@ -112,7 +112,7 @@ class PendingProposals:
             self._fail_unknown(index, str(reason))
 
     def _fail_unknown(self, index: int, reason: str) -> None:
-        self.in_log.pop(index)(Unknown(f"{reason}; the request may or may not be executed"))
+        self.in_log.pop(index)(OutcomeUnknown(f"{reason}; the request may or may not be executed"))
 
 
 class PendingReads:
@@ -175,14 +175,14 @@ class PendingTransfers:
         self.targets: dict[asyncio.Future[MemberId], MemberId] = {}
 
     async def wait(self, target: MemberId, *, timeout_s: float) -> MemberId:
-        """Wait until another member is the leader, and return it. Raises Unavailable."""
+        """Wait until another member is the leader, and return it. Raises ClusterUnavailable."""
         future: asyncio.Future[MemberId] = asyncio.get_running_loop().create_future()
         self.targets[future] = target
         try:
             async with asyncio.timeout(timeout_s):
                 return await future
         except TimeoutError:
-            raise Unavailable(f"{target} did not take over in time") from None
+            raise ClusterUnavailable(f"{target} did not take over in time") from None
         finally:
             del self.targets[future]
 
@@ -198,13 +198,13 @@ class PendingTransfers:
                 future.set_result(leader)
             else:
                 future.set_exception(
-                    Unavailable("the other master did not take over in time; this one is still the leader")
+                    ClusterUnavailable("the other master did not take over in time; this one is still the leader")
                 )
 
     def fail_target(self, member: MemberId) -> None:
         """Fail the transfers to `member`, which has disconnected."""
         lost = [future for future, target in self.targets.items() if target == member]
-        _fail(lost, Unavailable(f"{member} is gone: it cannot take over"))
+        _fail(lost, ClusterUnavailable(f"{member} is gone: it cannot take over"))
 
     def fail_all(self, reason: JobrunnerError) -> None:
         _fail(self.targets, reason)
@@ -313,7 +313,7 @@ class Driver:
 
     async def stop(self) -> None:
         """Stop without notifying the other members. Close the store after its last write completes."""
-        self._halt(Unavailable("this master is stopping"))
+        self._halt(ClusterUnavailable("this master is stopping"))
         if self._snapshotting is not None:
             await asyncio.wait([self._snapshotting], timeout=STOP_SECONDS_MAX)
         if await self._writer.stop(STOP_SECONDS_MAX):
@@ -322,7 +322,8 @@ class Driver:
     async def propose(self, data: bytes) -> object:
         """Replicate and apply `data`, and return the machine's result.
 
-        Raises NotLeader, Refused or Unavailable if `data` will never be applied, and Unknown if the outcome is unknown.
+        Raises NotLeader, RequestRefused or ClusterUnavailable if `data` will never be applied, and OutcomeUnknown if
+        the outcome is unknown.
         An exception returned by the machine is raised.
         """
         future: asyncio.Future[object] = self._loop.create_future()
@@ -339,16 +340,16 @@ class Driver:
             self._proposals.queued.append((data, on_result))
             self._schedule()
         else:
-            on_result(Unavailable("this master is stopping"))
+            on_result(ClusterUnavailable("this master is stopping"))
 
     async def read_barrier(self) -> None:
         """Wait until leadership is confirmed and everything committed before this call is applied.
 
         A subsequent read of the machine is linearizable. Concurrent callers share one heartbeat round. Raises NotLeader
-        or Unavailable.
+        or ClusterUnavailable.
         """
         if not self._running:
-            raise Unavailable("this master is stopping")
+            raise ClusterUnavailable("this master is stopping")
         if not isinstance(self._engine.role, Leader):
             raise NotLeader("this master is not the leader", leader=self._engine.leader_address())
         future: asyncio.Future[None] = self._loop.create_future()
@@ -359,11 +360,11 @@ class Driver:
     async def transfer(self, target: MemberId | None = None) -> MemberId:
         """Transfer leadership to `target`, by default the voter with the most complete log. Return the new leader.
 
-        Raises NotLeader or Refused. Raises Unavailable if the target disconnects or does not take over in time, in
-        which case this member may still be the leader.
+        Raises NotLeader or RequestRefused. Raises ClusterUnavailable if the target disconnects or does not take over in
+        time, in which case this member may still be the leader.
         """
         if not self._running:
-            raise Unavailable("this master is stopping")
+            raise ClusterUnavailable("this master is stopping")
         target = self._engine.transfer(target)
         if target == self.member:
             return target
@@ -373,12 +374,12 @@ class Driver:
     async def change_members(self, change: Change) -> MemberList:
         """Apply a single-member change and return the new membership once it is committed.
 
-        ChangePending and Unavailable are retryable. NotLeader, MemberRefused, MemberBehind and QuorumAtRisk mean that
-        nothing changed. After Unknown, check the next leader's `status().members` for the outcome. Without a quorum,
-        the call blocks until this member loses leadership.
+        ChangePending and ClusterUnavailable are retryable. NotLeader, MemberRefused, MemberBehind and QuorumAtRisk mean
+        that nothing changed. After OutcomeUnknown, check the next leader's `status().members` for the outcome. Without
+        a quorum, the call blocks until this member loses leadership.
         """
         if not self._running:
-            raise Unavailable("this master is stopping")
+            raise ClusterUnavailable("this master is stopping")
         self._report_role()
         proposal = self._engine.change_members(change)
         future: asyncio.Future[object] = self._loop.create_future()
@@ -388,7 +389,7 @@ class Driver:
         return members_of(self._engine)
 
     def receive(self, sender: MemberId, message: bytes) -> None:
-        """Process a message from another member. Raises Refused if it is not valid in this protocol."""
+        """Process a message from another member. Raises RequestRefused if it is not valid in this protocol."""
         decoded = self._engine.decode(message)
         commit_before = self._engine.commit_index
         self._handle(
@@ -706,7 +707,7 @@ class Driver:
 
     def _fatal(self, error: BaseException) -> None:
         if self._running:
-            self._halt(Unavailable(f"this master stopped: {error}"))
+            self._halt(ClusterUnavailable(f"this master stopped: {error}"))
             logger.critical("stopping: %s", error, exc_info=error)
             self._on_fatal(error)
 

@@ -4,7 +4,7 @@
 
 `CheckVerdict` emits no records. Its broadcast edge keeps the output from being written before all checks have passed,
 and makes the masters repeat the checks if lost rows are recomputed differently. `min_rows` needs no stage: it is
-compared with a job counter, which `RecordCounter` or `RowCounter` increments.
+compared with a job counter, which `RecordCounter` or `BatchRowCounter` increments.
 """
 
 from collections import Counter, defaultdict
@@ -16,7 +16,7 @@ from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.runtime.user_code import with_progress
 from jobrunner.support.error_text import counted
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.file_counts import ROWS_TO_WRITE
 
 # The check's name, the number of offending rows in one task, and examples.
@@ -67,7 +67,7 @@ class CheckVerdict(Operator, frozen=True):
         lines = [f"{failures}, so nothing was committed"]
         if task().plan.attempt.show_record:
             lines += [f"  {name}: {row}" for name in examples for row in examples[name]]
-        raise Fatal("\n".join(lines))
+        raise NonRetryableError("\n".join(lines))
 
 
 class RecordCounter(Operator, frozen=True):
@@ -81,7 +81,7 @@ class RecordCounter(Operator, frozen=True):
         task().count(ROWS_TO_WRITE, rows)
 
 
-class RowCounter(OnBatches, frozen=True):
+class BatchRowCounter(OnBatches, frozen=True):
     """Like `RecordCounter`, for batches."""
 
     def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:

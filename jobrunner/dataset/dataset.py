@@ -1421,7 +1421,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         Args:
             **reducers: `Aggregate` objects, by the names of the results. Each takes a column name or an expression, or
                 else receives whole records. All but `First` and `Collect` skip None. If no value is left, `Count` and
-                `Distinct` give 0, `TopK` an empty list, and the others None.
+                `CountDistinct` give 0, `TopK` an empty list, and the others None.
 
         Raises:
             SpecError: A value is not a complete `Aggregate`, or its name is that of a key field.

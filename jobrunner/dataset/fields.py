@@ -19,7 +19,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import blame_record
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # Maps each field name to whether it certainly belongs to the dataset. A field is uncertain if it occurred only in
 # function results that were then filtered out, since these are often error records. A join uses the uncertain fields of
@@ -49,7 +49,7 @@ class FieldReader:
         self.reported: set[str] = set()  # The names that this task has reported as missing.
 
     def column(self, records: Sequence[Any], name: str, *, are_dicts: bool = False) -> list[object]:
-        """Return a field of each record. Raises Fatal."""
+        """Return a field of each record. Raises NonRetryableError."""
         if not (are_dicts or {dict}.issuperset(map(type, records))):
             return [self.field(record, name) for record in records]
 
@@ -60,7 +60,7 @@ class FieldReader:
         return list(map(dict.get, records, repeat(sys.intern(str(name)))))
 
     def field(self, record: Any, name: str) -> object:
-        """Return a field, or None if the row lacks it. Raises Fatal for a record that is not a row."""
+        """Return a field, or None if the row lacks it. Raises NonRetryableError for a record that is not a row."""
         is_mapping = type(record) is dict or isinstance(record, Mapping)
         if is_mapping:
             value = record.get(name, _MISSING)
@@ -78,7 +78,7 @@ class FieldReader:
             row = as_row(record)
         if row is None:
             problem = f"a record of type {type(record).__name__} has no field {name!r}"
-            error = Fatal(f"{self._place}: {problem}; pass a function instead of a name")
+            error = NonRetryableError(f"{self._place}: {problem}; pass a function instead of a name")
             raise blame(error, record) from None
 
         if name in self.unseen and name not in self.reported:
@@ -123,13 +123,16 @@ def add_known_fields(fields: KnownFields, others: KnownFields) -> None:
 
 
 def known_fields(steps: Sequence[FieldStep]) -> KnownFields:
-    """Return the fields that exist after `steps`. Call it once the task's records have passed them. Raises Fatal."""
+    """Return the fields that exist after `steps`.
+
+    Call it once the task's records have passed them. Raises NonRetryableError.
+    """
     fields: KnownFields = {}
     for position, step in enumerate(steps):
         fields = step.apply(fields)
         # Each entry is a function that returns the fields.
         noted = task().noted_fields.get(position, dict)()
         if step.join and (clashes := [name for name in noted if noted[name] and fields.get(name)]):
-            raise Fatal(f"{step.join}: {describe_clashes(clashes)}")
+            raise NonRetryableError(f"{step.join}: {describe_clashes(clashes)}")
         add_known_fields(fields, noted)
     return fields

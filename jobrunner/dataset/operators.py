@@ -50,7 +50,7 @@ from jobrunner.engine.functions.user_function import (
 )
 from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor, Steps, TracedBatch, with_progress
 from jobrunner.support.error_text import DROP_RECORDS
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
@@ -169,7 +169,7 @@ class Fused(msgspec.Struct, frozen=True):
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         with suppress(OutsideTask):
             if task().split is None:
-                # Asking this split for a file name raises Fatal.
+                # Asking this split for a file name raises NonRetryableError.
                 task().split = task().whole_split = UnknownSplit(files=0)
         hook_calls: list[Iterator[object]] = []
         return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
@@ -240,11 +240,11 @@ def small_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator["pa.RecordBat
 
 
 def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
-    """Return the rows of a batch as dicts. Raises Fatal for a value that Python cannot hold."""
+    """Return the rows of a batch as dicts. Raises NonRetryableError for a value that Python cannot hold."""
     try:
         return rows_of(batch)
     except RowConversionError as error:
-        raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
+        raise NonRetryableError(f"{error}; drop() or cast() that column before a function receives the rows") from None
 
 
 def tracked_records(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
@@ -278,7 +278,7 @@ def slices_of(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iter
 
 
 def records_of(result: object, method: str) -> Iterable[object]:
-    """Return the records in a user function's result, as `flat_map` interprets it. Raises Fatal."""
+    """Return the records in a user function's result, as `flat_map` interprets it. Raises NonRetryableError."""
     if result is None:
         return ()
     if isinstance(result, list | tuple):
@@ -288,7 +288,7 @@ def records_of(result: object, method: str) -> Iterable[object]:
     _refuse_unawaited(result, method)
     is_single = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
     if is_single or not isinstance(result, Iterable) or hasattr(result, "columns"):
-        raise Fatal(
+        raise NonRetryableError(
             f"{method}: the function returned {result!r:.200} of type {type(result).__name__}, expected records: "
             "yield them, or return a list"
         )
@@ -296,12 +296,12 @@ def records_of(result: object, method: str) -> Iterable[object]:
 
 
 def _refuse_unawaited(result: object, method: str) -> None:
-    """Raise Fatal if a function has returned a coroutine or an async generator, which nothing would await."""
+    """Raise NonRetryableError if a function has returned a coroutine or an async generator, which nothing awaits."""
     if isinstance(result, CoroutineType):
         result.close()
-        raise Fatal(f"{method}: the function returned a coroutine: {AWAIT_HINT}")
+        raise NonRetryableError(f"{method}: the function returned a coroutine: {AWAIT_HINT}")
     if isinstance(result, AsyncGeneratorType):
-        raise Fatal(f"{method}: the function returned an async generator: {AWAIT_HINT}")
+        raise NonRetryableError(f"{method}: the function returned an async generator: {AWAIT_HINT}")
 
 
 def is_frame(result: object) -> bool:
@@ -310,7 +310,7 @@ def is_frame(result: object) -> bool:
 
 
 def rows_in_frame(frame: object, method: str) -> Iterator[object]:
-    """Yield the rows of anything that the function of `map_batches` may return. Raises Fatal."""
+    """Yield the rows of anything that the function of `map_batches` may return. Raises NonRetryableError."""
     from jobrunner.dataset.expressions.frames import batches_in
 
     return ToTypedRows().run(batches_in(frame, None, method=method))
@@ -576,7 +576,9 @@ class MapBatches(Apply, frozen=True):
                 batches = list(value_batches.batches_of(copies.records()))
             except value_batches.BatchConversionError as error:
                 reason = error.fields.get("reason", error.message)
-                raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
+                raise NonRetryableError(
+                    f"map_batches: {reason}; convert the records to rows with map() first"
+                ) from error
             yield from with_joined_origins(batches, marks.copy(), range(len(marks)))
             marks.clear()
 
@@ -611,7 +613,7 @@ class RefuseRecords(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         for _ in items:
-            raise Fatal(self.reason)
+            raise NonRetryableError(self.reason)
         yield from ()
 
 
@@ -655,7 +657,9 @@ class OperatorsByFile(OnBatches, frozen=True):
         split = task().split
         assert isinstance(split, SplitInfo), split
         if split.path not in self.numbers:
-            raise Fatal(f"union: {shown_url(split.path)} appeared while the job was being planned; run it again")
+            raise NonRetryableError(
+                f"union: {shown_url(split.path)} appeared while the job was being planned; run it again"
+            )
         return self.numbers[split.path]
 
 
@@ -725,11 +729,11 @@ class ToOutput(Operator, frozen=True):
 
 def row_or_pair(record: object) -> object:
     if record is None:
-        raise Fatal(f"write: a record is None: {DROP_RECORDS}")
+        raise NonRetryableError(f"write: a record is None: {DROP_RECORDS}")
     if _is_line(record) and not object_reuse.is_row(record):
         shown = f"{record!r:.200} of type {type(record).__name__}"
         fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'
-        raise Fatal(
+        raise NonRetryableError(
             f"write: a record must be a dict, a dataclass, a pydantic model or a tuple of two, not {shown}; {fix}"
         )
     return record
@@ -756,7 +760,7 @@ def _is_line(record: object) -> bool:
 
 def _whole_line(record: object) -> tuple[object, str]:
     if not _is_line(record):
-        raise Fatal(f"write_text: cannot write {record!r:.200} among lines of text; convert it with map()")
+        raise NonRetryableError(f"write_text: cannot write {record!r:.200} among lines of text; convert it with map()")
     return record, WHOLE_LINE
 
 

@@ -29,7 +29,7 @@ class TemporaryUrl(Message, frozen=True):
 class DrainWorker(Message, frozen=True):
     """Start (`on`) or stop draining a worker. The response is DrainStatus.
 
-    Raises Refused if no live worker has this id.
+    Raises RequestRefused if no live worker has this id.
     """
 
     worker: int
@@ -50,7 +50,10 @@ class DrainStatus(Message, frozen=True):
 
 
 class ForgetWorker(Message, frozen=True):
-    """Stop listing lost workers with this id. The response is Ack. Raises Refused if only a live worker has it."""
+    """Stop listing lost workers with this id.
+
+    The response is Ack. Raises RequestRefused if only a live worker has it.
+    """
 
     worker: int
 
@@ -150,7 +153,10 @@ class AddMaster(Message, frozen=True):
 
 
 class PromoteMaster(Message, frozen=True):
-    """Promote a learner to voter. The response is MasterList. Raises Unavailable until the learner has caught up."""
+    """Promote a learner to voter.
+
+    The response is MasterList. Raises ClusterUnavailable until the learner has caught up.
+    """
 
     member: str
 

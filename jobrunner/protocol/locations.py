@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 
 from jobrunner.protocol.values import Value
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.spec.plan_values import DataHost
 
 REPLICAS_MAX = 3  # Hosts per split.
@@ -54,15 +54,15 @@ def encode_locations(splits: Iterable[Sequence[DataHost]]) -> bytes:
 
 
 def decode_locations(data: bytes) -> SplitLocations:
-    """Decode split locations. Raises Refused."""
+    """Decode split locations. Raises RequestRefused."""
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, _BYTES_MAX), type=SplitLocations)
     except (zlib.error, msgspec.MsgspecError, ValueError) as error:
-        raise Refused(f"the input locations cannot be read: {error}") from None
+        raise RequestRefused(f"the input locations cannot be read: {error}") from None
 
 
 def check_locations(data: bytes, *, splits: int) -> None:
-    """Raise Refused if a blob is implausibly large for `splits` splits, since decoding it could exhaust memory."""
+    """Raise RequestRefused if a blob is implausibly large for `splits` splits, as decoding it could exhaust memory."""
     hosts_max = min(REPLICAS_MAX * splits, _HOSTS_MAX)
     bytes_max = _ROW.size * splits + _HOST_BYTES_MAX * (hosts_max + 1)
     try:
@@ -70,7 +70,7 @@ def check_locations(data: bytes, *, splits: int) -> None:
         hosts = msgspec.msgpack.decode(inflated, type=_EncodedLocations).hosts
         msgspec.msgpack.decode(hosts, type=Annotated[list[msgspec.Raw], msgspec.Meta(max_length=hosts_max)])
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise Refused(f"the input locations cannot be read, or are too large: {error}") from None
+        raise RequestRefused(f"the input locations cannot be read, or are too large: {error}") from None
 
 
 def host_keys(*names: str) -> list[str]:

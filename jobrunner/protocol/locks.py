@@ -252,7 +252,7 @@ class LockList(Message, frozen=True):
 
 
 class ForceRelease(Message, frozen=True):
-    """Revoke the lock from the holder with `token`. Raises Refused if it no longer holds the lock."""
+    """Revoke the lock from the holder with `token`. Raises RequestRefused if it no longer holds the lock."""
 
     name: str
     token: Token
@@ -276,7 +276,7 @@ class KeyPage(Message, frozen=True):
 
 
 class WatchKeys(Message, frozen=True):
-    """Wait up to `timeout_ms` for changes at or after `revision`. Raises Compacted if they were discarded.
+    """Wait up to `timeout_ms` for changes at or after `revision`. Raises RevisionCompacted if they were discarded.
 
     `revision` may be the `next` of an earlier response.
     """

@@ -150,7 +150,7 @@ class EndCause(StrEnum):
 
     DONE = "done"
     EXCEPTION = "exception"  # User code raised an exception, or called sys.exit.
-    FATAL = "fatal"  # User code raised Fatal, which fails the job immediately.
+    FATAL = "fatal"  # User code raised NonRetryableError, which fails the job immediately.
     SIGNAL = "signal"  # A signal killed the process, such as a segmentation fault.
     EXITED = "exited"  # The process exited before the attempt was done.
     MEMORY = "memory"

@@ -226,7 +226,10 @@ class ReportLostOutput(Message, frozen=True):
 
 
 class GetMapOutputs(Message, frozen=True):
-    """Request the locations of a stage's outputs (see map_outputs.py). Raises Unavailable if they predate `version`."""
+    """Request the locations of a stage's outputs (see map_outputs.py).
+
+    Raises ClusterUnavailable if they predate `version`.
+    """
 
     job: JobId
     stage: StageName
@@ -277,7 +280,10 @@ class MapOutputs(Value, frozen=True):
 
 
 class GetBlobRecord(Message, frozen=True):
-    """Request one record of a large blob, such as a task's split, from any master. Raises Refused if it has no copy."""
+    """Request one record of a large blob, such as a task's split, from any master.
+
+    Raises RequestRefused if it has no copy.
+    """
 
     job: JobId
     blob: Hash
@@ -291,7 +297,7 @@ class BlobRecord(Message, frozen=True):
 
 
 class GetWinners(Message, frozen=True):
-    """Request the outputs to publish. Raises Unavailable until every partition has a winner."""
+    """Request the outputs to publish. Raises ClusterUnavailable until every partition has a winner."""
 
     job: JobId
     offset: int = 0  # Number of winners in earlier pages.

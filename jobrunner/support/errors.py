@@ -1,26 +1,26 @@
 """The exception hierarchy, organized by who can fix the problem.
 
     JobrunnerError
-      SpecError       user error: an invalid key, path or option          exit 2
-      TaskError       user code failed, which failed the job              exit 1
-        Fatal         raised by user code to fail the job without retries
-      JobKilled       the job was killed                                  exit 4
-      Refused         the request is not allowed; retrying will not help  exit 2
-        NotLeader, SessionEnded, OutputBusy, JobEnded, Denied, CommitRefused, LockBusy, Compacted
-        DirectoryCopied  a copy of a worker's directory is in use         exit 75
+      SpecError             user error: an invalid key, path or option            exit 2
+      TaskError             user code failed, which failed the job                exit 1
+        NonRetryableError   raised by user code to fail the job without retries
+      JobKilled             the job was killed                                    exit 4
+      RequestRefused        the request is not allowed; retrying will not help    exit 2
+        NotLeader, SessionEnded, OutputBusy, JobEnded, Denied, CommitRefused, LockBusy, RevisionCompacted
+        DirectoryCopied     a copy of a worker's directory is in use              exit 75
         UnknownJob
-          UnknownTask   the job has no such stage, task or attempt
-        MemberRefused   the masters rejected a membership change
+          UnknownTask       the job has no such stage, task or attempt
+        MemberRefused       the masters rejected a membership change
           MemberBehind, QuorumAtRisk
-        LockLost      the caller no longer holds the lock and must stop   exit 3
-          LockInDoubt   the masters have not confirmed the lease
-      Unavailable     transient; the only kind that is retried            exit 3
-        Unknown       the request may or may not have been applied
-        ChangePending another membership change is in progress
-      CorruptData     for the operator: stored data is corrupt            exit 5
-      StorageFailed   for the operator: a disk failed or is full          exit 6
-        StagingGone   a job's staging directory was deleted or is not visible on this host
-      LogTooNew       for the operator: written by a newer version        exit 7
+        LockLost            the caller no longer holds the lock and must stop     exit 3
+          LockInDoubt       the masters have not confirmed the lease
+      ClusterUnavailable    transient; the only kind that is retried              exit 3
+        OutcomeUnknown      the request may or may not have been applied
+        ChangePending       another membership change is in progress
+      CorruptData           for the operator: stored data is corrupt              exit 5
+      StorageFailed         for the operator: a disk failed or is full            exit 6
+        StagingGone         a job's staging directory was deleted or is not visible on this host
+      LogTooNew             for the operator: written by a newer version          exit 7
 
 Errors carry fields. An error is sent to another process as its class name and fields, and is re-raised there.
 """
@@ -66,7 +66,7 @@ class BadInput(TaskError):
     """Unreadable input, such as an overlong line. Fields `url`, `offset`."""
 
 
-class Fatal(TaskError):
+class NonRetryableError(TaskError):
     """An error that a map or reduce function can raise to fail the job immediately, without retries."""
 
 
@@ -76,21 +76,21 @@ class JobKilled(JobrunnerError):
     exit_status = 4
 
 
-class Refused(JobrunnerError):
+class RequestRefused(JobrunnerError):
     """The cluster does not allow the request. Retrying it will not help."""
 
     exit_status = 2
 
 
-class NotLeader(Refused):
+class NotLeader(RequestRefused):
     """This master is not the leader and took no action. Field `leader`: the leader's address, or ""."""
 
 
-class SessionEnded(Refused):
+class SessionEnded(RequestRefused):
     """The worker's session has expired. The worker must kill its slots, register again, and report its map output."""
 
 
-class DirectoryCopied(Refused):
+class DirectoryCopied(RequestRefused):
     """A live worker has the same directory uuid. This worker must generate a new one and restart.
 
     Field `number`: an unused worker number.
@@ -99,7 +99,7 @@ class DirectoryCopied(Refused):
     exit_status = RESTART_STATUS
 
 
-class UnknownJob(Refused):
+class UnknownJob(RequestRefused):
     """There is no such job. Field `job`."""
 
 
@@ -107,23 +107,23 @@ class UnknownTask(UnknownJob):
     """The job has no such stage, task or attempt, or the masters no longer retain it."""
 
 
-class OutputBusy(Refused):
+class OutputBusy(RequestRefused):
     """An active job is writing to this output. Fields `url`, `job`."""
 
 
-class JobEnded(Refused):
+class JobEnded(RequestRefused):
     """The job has already finished. Fields `job`, `state`."""
 
 
-class CommitRefused(Refused):
+class CommitRefused(RequestRefused):
     """The output cannot be written because of foreign files, permissions or a persistently full disk. Field `url`."""
 
 
-class LockBusy(Refused):
+class LockBusy(RequestRefused):
     """Another client holds the lock, and the wait timed out. Fields `name`, `owner`."""
 
 
-class LockLost(Refused):
+class LockLost(RequestRefused):
     """The caller no longer holds the lock and must not access the protected resource. Field `name`."""
 
     exit_status = 3
@@ -133,11 +133,11 @@ class LockInDoubt(LockLost):
     """No master confirmed the lease in time. The lock may be confirmed later, but must not be relied on until then."""
 
 
-class Compacted(Refused):
+class RevisionCompacted(RequestRefused):
     """The requested revisions were compacted, so reread all keys. Field `compacted`: the last compacted revision."""
 
 
-class MemberRefused(Refused):
+class MemberRefused(RequestRefused):
     """The masters rejected a membership change. Field `member`: the member's uuid."""
 
 
@@ -149,21 +149,21 @@ class QuorumAtRisk(MemberRefused):
     """The change would leave too few responsive voters for a quorum. Fields `member`, `voters`, `responsive`."""
 
 
-class Denied(Refused):
+class Denied(RequestRefused):
     """The token, the cluster or the protocol version is wrong."""
 
 
-class Unavailable(JobrunnerError):
+class ClusterUnavailable(JobrunnerError):
     """A master or a store did not respond in time. A later attempt may succeed."""
 
     exit_status = 3
 
 
-class Unknown(Unavailable):
+class OutcomeUnknown(ClusterUnavailable):
     """The request may or may not have been applied. It is safe to retry with the same id."""
 
 
-class ChangePending(Unavailable):
+class ChangePending(ClusterUnavailable):
     """Another membership change, or a new leader's first entry, is not yet committed. No action was taken."""
 
 
@@ -194,5 +194,5 @@ for _name in _BY_NAME.keys() & sys.modules["jobrunner"].__all__:
 
 
 def error_from_wire(name: str, message: str, fields: dict[str, Any]) -> JobrunnerError:
-    """Reconstruct an error from another process. Unknown classes become `Unavailable`, so the caller retries."""
-    return _BY_NAME.get(name, Unavailable)(message, **fields)
+    """Reconstruct an error from another process. Unknown classes become `ClusterUnavailable`, so the caller retries."""
+    return _BY_NAME.get(name, ClusterUnavailable)(message, **fields)

@@ -14,7 +14,7 @@ from jobrunner.client.remote.handle import ENDED, JobHandle
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
 from jobrunner.protocol.status import ClusterInfo, JobStatus
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
@@ -128,16 +128,21 @@ class LocalCluster:
         return self.client.cluster()
 
     def leader(self) -> Daemon:
-        """Return the leader's daemon, waiting through an election. Raises Unavailable if that takes over a minute."""
+        """Return the leader's daemon, waiting through an election.
+
+        Raises ClusterUnavailable if that takes over a minute.
+        """
         deadline = time.monotonic() + _ELECTION_WAIT_S
         while time.monotonic() < deadline:
-            with suppress(Unavailable):
+            with suppress(ClusterUnavailable):
                 leader_id = self.status().leader
                 # A follower may still name a leader that was just killed.
                 if leader_id is not None and (leader := self._cluster.master(leader_id)).alive:
                     return leader
             time.sleep(_POLL_S)
-        raise Unavailable(f"no leader was elected within {_ELECTION_WAIT_S} s; a majority of the masters must run")
+        raise ClusterUnavailable(
+            f"no leader was elected within {_ELECTION_WAIT_S} s; a majority of the masters must run"
+        )
 
     def wait_for_tasks(self, handle: JobHandle, count: int, *, stage: str | None = None, timeout: float = 60) -> None:
         """Wait until a job is under way, so that the next fault hits it in the middle.
@@ -152,7 +157,7 @@ class LocalCluster:
             SpecError: The job has no such stage.
             AssertionError: The job has ended, so a fault would prove nothing.
             TimeoutError: The tasks did not finish in time.
-            Unavailable: No leader has answered for `limits.connect_timeout_ms`.
+            ClusterUnavailable: No leader has answered for `limits.connect_timeout_ms`.
         """
         finished = 0
         try:

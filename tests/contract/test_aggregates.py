@@ -90,7 +90,7 @@ MODELS: dict[jr.Aggregate, Callable[[list[Any]], object]] = {
     jr.Max("x"): skipping_none(max),
     jr.Mean("x"): skipping_none(statistics.fmean),
     jr.Std("x"): skipping_none(lambda values: pytest.approx(statistics.stdev(values)) if values[1:] else None),
-    jr.Distinct("x"): skipping_none(lambda values: len(set(values)), 0),
+    jr.CountDistinct("x"): skipping_none(lambda values: len(set(values)), 0),
     jr.TopK(2, "x"): skipping_none(lambda values: sorted(values, reverse=True)[:2], []),
     jr.Quantile("x", 0.5): skipping_none(statistics.median),
     jr.First("x"): lambda values: next(iter(values), None),
@@ -166,8 +166,8 @@ def test_aggregates_agree_with_python_on_every_path(examples: int) -> None:
         # After an expression, records are in chunks, which Arrow folds.
         check_dataset(records.with_columns(x=jr.col("x") + 0), pairs, ["Sum", "Count", "Min", "Max", "Mean", "First"])
 
-        # Kernels are optional. A job's Distinct is a layout of the keys instead of a fold.
-        with patch.dict(fold.KERNELS, {jr.Distinct: fold.KERNELS[jr.Distinct]}, clear=True):
+        # Kernels are optional. A job's CountDistinct is a layout of the keys instead of a fold.
+        with patch.dict(fold.KERNELS, {jr.CountDistinct: fold.KERNELS[jr.CountDistinct]}, clear=True):
             check_jobs(pairs)
         with patch.dict(aggregation.KERNELS, clear=True):
             check_dataset(table, pairs, [*BUILT_IN, "SumOfSquares"])
@@ -213,7 +213,7 @@ def test_result_has_the_declared_type_with_and_without_a_schema() -> None:
 )
 def test_custom_aggregate_changes_neither_keys_nor_built_in_results(column: pa.Array) -> None:
     rows = jr.from_arrow(pa.table({"x": column, "n": [1, 2, 3]}))
-    built_in = {name: BY_NAME[name] for name in ("Min", "First", "Collect", "Distinct", "TopK")}
+    built_in = {name: BY_NAME[name] for name in ("Min", "First", "Collect", "CountDistinct", "TopK")}
     for groups in (rows, rows.groupby("x")):
         expected = groups.aggregate(**built_in).to_arrow(inline=True)
         found = groups.aggregate(**built_in, own=SumOfSquares("n")).to_arrow(inline=True).drop_columns("own")

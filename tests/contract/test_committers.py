@@ -23,7 +23,7 @@ from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
 from jobrunner.data.storage import capabilities
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StagingGone
+from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, RequestRefused, SpecError, StagingGone
 from jobrunner.support.failpoints import NAMES, arm
 from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.actors import Killed
@@ -218,7 +218,7 @@ def test_attempt_runs_once_and_never_after_its_job(output: Output) -> None:
     """A second run could change a winner's files, and a late one would leak files next to the output."""
     job = output.job()
     winners = prepare(job)
-    with pytest.raises(Refused, match="has run before"):
+    with pytest.raises(RequestRefused, match="has run before"):
         run_attempt(job, 0)
     job.publish(winners)
     job.clean_up()

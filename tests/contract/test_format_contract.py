@@ -16,7 +16,7 @@ import pyarrow.parquet
 import pytest
 
 import jobrunner as jr
-from jobrunner import Csv, FileInputFormat, OutputFormat, Records, RecordWriter, Text
+from jobrunner import Csv, FileInputFormat, FixedLength, OutputFormat, RecordWriter, Text
 from jobrunner.cli.output.display import reading_hint
 from jobrunner.data.formats.registry import BUILT_IN, TABLES
 from jobrunner.testing import check_input_format, check_output_format, check_row_format
@@ -41,7 +41,7 @@ OUTPUTS: dict[str, list[dict[str, Any]]] = {
     "hadoop": [
         {"pairs": [("a\\", 1), ("c", None)], "expected": ["a\\\t1", "c"], "reader": Text(), "detects_truncation": False}
     ],
-    "records": [{"format": Records(8), "pairs": FIXED, "reader": Records(8, 3)}],
+    "records": [{"format": FixedLength(8), "pairs": FIXED, "reader": FixedLength(8, 3)}],
 }
 SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-SnappyCodec.seq", "vints.seq"]
 

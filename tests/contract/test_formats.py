@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner import Csv, JsonLines, Parquet, Records, SpecError
+from jobrunner import Csv, FixedLength, JsonLines, Parquet, SpecError
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow
 from jobrunner.data.formats.textual.text import Lines, Text
@@ -48,9 +48,9 @@ def test_fixed_length_records_are_read_once(
     path = tmp_path_factory.getbasetemp() / "records"
     data = [b"%07d" % number for number in range(count)]
     path.write_bytes(b"".join(data))
-    records, rows = read(path, Records(7), cuts)
+    records, rows = read(path, FixedLength(7), cuts)
     assert records == data and [row["record"] for row in rows] == data
-    pairs, rows = read(path, Records(7, 3), cuts)
+    pairs, rows = read(path, FixedLength(7, 3), cuts)
     assert pairs == [(record[:3], record[3:]) for record in data]
     assert [(row["key"], row["value"]) for row in rows] == pairs
 
@@ -59,7 +59,7 @@ def test_file_with_partial_record_is_rejected(tmp_path: Path) -> None:
     """Missing bytes would misalign every later record."""
     (tmp_path / "x").write_bytes(b"1234567")
     with pytest.raises(BadInput, match="not a multiple of the record length 5"):
-        read(tmp_path / "x", Records(5))
+        read(tmp_path / "x", FixedLength(5))
 
 
 @settings(max_examples=30)
@@ -208,7 +208,7 @@ def test_pairs_are_written_as_rows() -> None:
         {"key": "a", "value": ["x,y", 1.5]}, {"key": ["b", 2], "value": None},
     ]  # fmt: skip
     assert written(Lines(), [("a", None), (b"b", "c\t")]) == b"a\nbc\t\n"
-    assert written(Records(3), [(b"a", b"bc"), (b"def", None)]) == b"abcdef"
+    assert written(FixedLength(3), [(b"a", b"bc"), (b"def", None)]) == b"abcdef"
     table = pa.parquet.read_table(io.BytesIO(written(Parquet(), [("a", 1), ("b", 2)])))
     assert table.to_pylist() == [{"key": "a", "value": 1}, {"key": "b", "value": 2}]
     assert pa.ipc.open_file(written(Arrow(), [])).read_all().num_rows == 0
@@ -260,7 +260,7 @@ def test_csv_output_round_trips_any_string(pairs: list[tuple[str, str]]) -> None
     assert [tuple(row) for row in csv.reader(io.StringIO(text, newline=""), strict=True)] == pairs
 
 
-@pytest.mark.parametrize("shape", [Text(), Lines(), Csv(), JsonLines(), Records(8), Parquet(), Arrow()])
+@pytest.mark.parametrize("shape", [Text(), Lines(), Csv(), JsonLines(), FixedLength(8), Parquet(), Arrow()])
 def test_value_mutated_after_yield_is_written_as_yielded(shape: Any) -> None:
     """Otherwise a function that reuses one dict would write its final state everywhere."""
 
@@ -297,7 +297,7 @@ def test_columns_infer_same_types_as_pairs(first: list[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shape", "pair"), [(Lines(), ("a\n", "b")), (Records(3), (b"a", b"b")), (JsonLines(), ("a", object()))]
+    ("shape", "pair"), [(Lines(), ("a\n", "b")), (FixedLength(3), (b"a", b"b")), (JsonLines(), ("a", object()))]
 )
 def test_error_names_pair_that_does_not_fit_format(shape: Any, pair: Any) -> None:
     """A record of the wrong length would misalign all later ones."""
@@ -310,7 +310,7 @@ texts = st.text(st.sampled_from("ab\t\n\\é"), max_size=3)
 
 @settings(max_examples=50)
 @given(
-    st.sampled_from([Text(), Lines(), Records(4)]),
+    st.sampled_from([Text(), Lines(), FixedLength(4)]),
     st.lists(st.tuples(texts | st.just("ab"), texts | st.just("cd")), min_size=1, max_size=4),
     st.integers(0, 2),
 )
@@ -326,7 +326,8 @@ def test_columns_and_pairs_produce_same_bytes(shape: Any, pairs: list[Any], skip
 
 
 @pytest.mark.parametrize(
-    "make", [lambda: Records(0), lambda: Records(5, 6), lambda: Csv(delimiter="ab"), lambda: Csv(columns=("a", "a"))]
+    "make",
+    [lambda: FixedLength(0), lambda: FixedLength(5, 6), lambda: Csv(delimiter="ab"), lambda: Csv(columns=("a", "a"))],
 )
 def test_invalid_format_options_are_rejected(make: Any) -> None:
     """The error is raised at construction, not on a worker."""

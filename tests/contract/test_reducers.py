@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner import Collect, Count, Distinct, Each, First, Job, Max, Mean, Min, Sum, TopK
+from jobrunner import Collect, Count, CountDistinct, First, Identity, Job, Max, Mean, Min, Sum, TopK
 from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer
@@ -94,7 +94,7 @@ def test_mean_uses_exact_sum() -> None:
 @settings(max_examples=30)
 @given(maps=some(zeros | numbers | keys), reducers=st.integers(1, 4))
 def check_distinct(maps: list[Pairs], reducers: int) -> None:
-    check(maps, reducers, Distinct(), distinct)
+    check(maps, reducers, CountDistinct(), distinct)
 
 
 @small
@@ -141,11 +141,11 @@ def check_again(reducer: BuiltinReducer) -> None:
 @small
 def test_rerun_writes_same_rows() -> None:
     """A rerun must reproduce the recorded digest, or the job fails as nondeterministic."""
-    for reducer in (Mean(), Distinct(), TopK(2), First()):
+    for reducer in (Mean(), CountDistinct(), TopK(2), First()):
         check_again(reducer)
 
 
-@pytest.mark.parametrize("reducer", [Sum(), Count(), Min(), Max(), Mean(), Distinct(), TopK(3), First()])
+@pytest.mark.parametrize("reducer", [Sum(), Count(), Min(), Max(), Mean(), CountDistinct(), TopK(3), First()])
 def test_reducer_called_as_function_returns_same_result(reducer: BuiltinReducer) -> None:
     """Built-in reducers are also ordinary reduce functions, usable in users' tests and other frameworks."""
     values = [3, 1, 4, 1, 5, 9, 2, 6, 5]
@@ -238,7 +238,8 @@ def test_search_for_nans_handles_cycles_and_unset_fields() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reducer", "value"), [(Mean(), "x"), (Distinct(), [1]), (TopK(2), None), (Mean(), None), (Distinct(), {})]
+    ("reducer", "value"),
+    [(Mean(), "x"), (CountDistinct(), [1]), (TopK(2), None), (Mean(), None), (CountDistinct(), {})],
 )
 def test_unsupported_value_error_names_key(reducer: BuiltinReducer, value: Any) -> None:
     with pytest.raises(BadValue, match=r"cannot take value .* of key 'k'"):
@@ -305,7 +306,7 @@ def check_each(maps: list[Pairs]) -> None:
     with TemporaryDirectory() as name:
         paths = [write(Path(name), pairs, number=number)[0] for number, pairs in enumerate(maps)]
         runs = [BytesRun(read_partition_bytes(path, 0), "") for path in paths]
-        found = [pair for rows in reduce_rows(runs, Each(), PLAN, Path(name)) for pair in pairs_of(rows)]
+        found = [pair for rows in reduce_rows(runs, Identity(), PLAN, Path(name)) for pair in pairs_of(rows)]
     groups = sorted(model(maps).items(), key=lambda group: key_order(group[0]))
     assert repr(found) == repr([(key, value) for key, values in groups for value in values])
 
@@ -337,7 +338,7 @@ def length_first(line: str) -> list[tuple[str, Any]]:
     return [(line[:1], (len(line), line))]
 
 
-@pytest.mark.parametrize("reduce", [None, Each(), lambda key, values: ((key, value) for value in values)])
+@pytest.mark.parametrize("reduce", [None, Identity(), lambda key, values: ((key, value) for value in values)])
 def test_inline_jobs_copy_reused_values(reduce: Any) -> None:
     """Otherwise a user's test of a function that reuses one row would fail although the job is correct."""
 
@@ -357,7 +358,7 @@ def test_inline_jobs_sort_values() -> None:
     assert got == [("a", [(1, "a"), (2, "aa"), (3, "aaa")]), ("b", [(1, "b"), (2, "bb")])]
     assert run_inline(Job(map=length_first, reduce=Collect(), sort_values=True), lines) == got
     assert run_inline(Job(map=length_first, reduce=TopK(1)), lines) == [("a", [(3, "aaa")]), ("b", [(2, "bb")])]
-    assert run_inline(Job(map=length_first, reduce=Distinct()), lines) == [("a", 3), ("b", 2)]
+    assert run_inline(Job(map=length_first, reduce=CountDistinct()), lines) == [("a", 3), ("b", 2)]
 
 
 @pytest.mark.parametrize(

@@ -529,9 +529,9 @@ def test_misuse_of_named_outputs_is_an_error() -> None:
         return 0
 
     for function in ({"combine": noting_reduce}, {"partition": partition}):
-        with pytest.raises(jr.Fatal, match="from a combine or partition function"):
+        with pytest.raises(jr.NonRetryableError, match="from a combine or partition function"):
             run_inline(jr.Job(map=noting_map, reduce=noting_reduce, outputs={"seen": "jsonl"}, **function), "aaaa")
-    with pytest.raises(jr.Fatal, match="no named output 'seen'; declare it"):
+    with pytest.raises(jr.NonRetryableError, match="no named output 'seen'; declare it"):
         run_inline(jr.Job(map=noting_map, reduce=jr.Sum(), on_error="skip"), "a")
     with pytest.raises(TaskError, match="named output 'seen': expected a row"):
         run_inline(jr.Job(map=lambda line: jr.named_output("seen").write(line), outputs={"seen": "csv"}), "a")
@@ -542,7 +542,7 @@ def test_misuse_of_named_outputs_is_an_error() -> None:
 
         def __call__(self, line: str) -> None: ...
 
-    with pytest.raises(jr.Fatal, match="written too early"):
+    with pytest.raises(jr.NonRetryableError, match="written too early"):
         run_inline(jr.Job(map=Early, outputs={"seen": "csv"}), "a")
     for outputs in ({"main": "csv"}, {"a/b": "csv"}, {"seen": "text"}, ["seen"]):
         with pytest.raises(jr.SpecError, match=r"outputs= (cannot have the name|must be a dict)|writes only pairs"):

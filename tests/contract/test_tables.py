@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner import Collect, Count, Distinct, First, Job, Max, Mean, Min, Sum, TopK, batch
+from jobrunner import Collect, Count, CountDistinct, First, Job, Max, Mean, Min, Sum, TopK, batch
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.keys import encode_key, encode_keys
@@ -92,7 +92,7 @@ def check_numbers(made: list[pa.Table], reducer: BuiltinReducer) -> None:
 @given(made=tables(columns), sort_values=st.booleans())
 def check_anything(made: list[pa.Table], sort_values: bool) -> None:
     both(made, Collect(), sort_values=sort_values)
-    both(made, Distinct())
+    both(made, CountDistinct())
 
 
 @small

@@ -78,7 +78,7 @@ def test_checks_stop_the_commit_of_resumed_jobs_too(cluster: LocalCluster, sales
 
 def test_resumed_job_reuses_the_work_before_its_bug(cluster: LocalCluster, sales: Path, tmp_path: Path) -> None:
     def crash(row: object) -> None:
-        raise jr.Fatal("a bug")
+        raise jr.NonRetryableError("a bug")
 
     totals = jr.read_csv(sales).groupby("product").aggregate(cents=jr.Sum("cents"))
     with pytest.raises(jr.TaskError, match="a bug"):

@@ -2,7 +2,7 @@
 
 import pyarrow as pa
 
-from jobrunner import Each, Job, TotalOrder, batch
+from jobrunner import Identity, Job, TotalOrder, batch
 
 
 @batch
@@ -10,4 +10,4 @@ def line_as_key(lines):
     return pa.table({"key": lines["line"], "value": pa.nulls(len(lines))})
 
 
-job = Job(map=line_as_key, reduce=Each(), partition=TotalOrder(), output_format="lines")
+job = Job(map=line_as_key, reduce=Identity(), partition=TotalOrder(), output_format="lines")

@@ -196,7 +196,7 @@ def q16(read: Read) -> Dataset:
     criticized = read("supplier").filter(col("s_comment").str.contains("Customer.*Complaints"))
     offers = read("partsupp").join(parts, "ps_partkey", "p_partkey")
     offers = offers.join(criticized, "ps_suppkey", "s_suppkey", how="anti")
-    counts = offers.groupby(keys).aggregate(suppliers=jr.Distinct("ps_suppkey"))
+    counts = offers.groupby(keys).aggregate(suppliers=jr.CountDistinct("ps_suppkey"))
     return counts.sort(["suppliers", *keys], descending=[True, False, False, False])
 
 
@@ -250,7 +250,7 @@ def q21(read: Read) -> Dataset:
     is_late = col("l_receiptdate") > col("l_commitdate")
     late_supplier = jr.when(is_late).then(col("l_suppkey")).otherwise(None)
     counts = read("lineitem").groupby("l_orderkey")
-    counts = counts.aggregate(suppliers=jr.Distinct("l_suppkey"), late_suppliers=jr.Distinct(late_supplier))
+    counts = counts.aggregate(suppliers=jr.CountDistinct("l_suppkey"), late_suppliers=jr.CountDistinct(late_supplier))
     delayed_by_one = counts.filter((col("suppliers") > 1) & (col("late_suppliers") == 1))
     finished = read("orders").filter(col("o_orderstatus") == "F")
     items = read("lineitem").filter(is_late).join(_suppliers_of(read, "SAUDI ARABIA"), "l_suppkey", "s_suppkey")

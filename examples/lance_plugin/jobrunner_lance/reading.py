@@ -60,7 +60,7 @@ def read_fragment(split: jr.InputSplit) -> Iterator[pa.RecordBatch]:
     request = json.loads(split.data)
     fragment = open_dataset(request["url"], request["version"]).get_fragment(request["fragment"])
     if fragment is None or [file.path for file in fragment.data_files()] != request["files"]:
-        raise jr.Fatal(f"{split.name}: the table was replaced while the job ran; run the job again")
+        raise jr.NonRetryableError(f"{split.name}: the table was replaced while the job ran; run the job again")
 
     # Lance must read some column even to count rows. jobrunner drops those that it has not asked for.
     columns = request["columns"]

@@ -9,7 +9,7 @@ import typer
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
 from jobrunner.cli.output.formatting import change_object, key_object, to_json
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 
 kv = typer.Typer(
     help="Read and write the cluster's key-value store.\n\n"
@@ -43,7 +43,7 @@ def get(where: ClusterOptions, key: KeyArg, as_json: JsonOpt = False) -> None:
     with open_client(where) as client:
         entry = client.kv.get(key)
     if entry is None:
-        raise Refused(f"no key {key}")
+        raise RequestRefused(f"no key {key}")
     if as_json:
         print(to_json(key_object(entry)))
     else:
@@ -73,7 +73,7 @@ def put(
     with open_client(where) as client:
         written = client.kv.put(key, data, if_modified=if_modified)
     if written is None:
-        raise Refused(f"key {key} was not last modified at revision {if_modified}")
+        raise RequestRefused(f"key {key} was not last modified at revision {if_modified}")
     print(written.modified)
 
 
@@ -93,8 +93,8 @@ def delete(where: ClusterOptions, key: KeyArg, if_modified: IfModifiedOpt = None
     if deleted:
         return
     if if_modified is None:
-        raise Refused(f"no key {key}")
-    raise Refused(f"key {key} does not exist, or was not last modified at revision {if_modified}")
+        raise RequestRefused(f"no key {key}")
+    raise RequestRefused(f"key {key} does not exist, or was not last modified at revision {if_modified}")
 
 
 @kv.command("list")

@@ -15,7 +15,7 @@ from jobrunner.cli.output.formatting import to_json
 from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions
 from jobrunner.data.storage.urls import is_local
 from jobrunner.protocol.default_options import set_defaults
-from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CommitRefused, CorruptData, SpecError
 from jobrunner.support.settings.loader import load_settings
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
         try:
             with open_client(replace(where, connect_timeout_s=timeout_s)) as client:
                 collector.add_cluster(client)
-        except Unavailable:
+        except ClusterUnavailable:
             print("the cluster is not reachable: skipping its workers on other machines", file=sys.stderr)
             if located.directory is not None:
                 collector.add_stopped_cluster(located.directory)

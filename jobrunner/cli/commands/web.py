@@ -20,7 +20,7 @@ from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, check_user, generation_key
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.event_loop import run_loop
@@ -119,7 +119,10 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
 
 
 def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *, timeout_s: float) -> tuple[str, str]:
-    """Return the address of the first responding master and its single-use sign-in ticket. Raises Unavailable."""
+    """Return the address of the first responding master and its single-use sign-in ticket.
+
+    Raises ClusterUnavailable.
+    """
     import urllib.request  # Slow to import.
 
     # A proxy would see the token.
@@ -133,7 +136,7 @@ def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *,
                 return address, json.loads(response.read())["ticket"]
         except OSError as error:
             failure = error
-    raise Unavailable(f"no master issued a sign-in ticket: {failure}")
+    raise ClusterUnavailable(f"no master issued a sign-in ticket: {failure}")
 
 
 async def _serve(

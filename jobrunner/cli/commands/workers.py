@@ -8,7 +8,7 @@ import typer
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.status import WorkerState
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
@@ -63,7 +63,9 @@ def drain(
                 if status.drained or wait is None:
                     break
                 if time.monotonic() > deadline:
-                    raise Unavailable(f"worker {number} is not drained after {wait:g} s: {_remaining_work(status)}")
+                    raise ClusterUnavailable(
+                        f"worker {number} is not drained after {wait:g} s: {_remaining_work(status)}"
+                    )
                 time.sleep(_POLL_S)
 
             if status.drained:

@@ -40,14 +40,14 @@ from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 from jobrunner.engine.shipping.packing.isolation import Isolation
 from jobrunner.engine.shipping.packing.pickling import shipped_functions, snapshot_of
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import CommitOutcome, MapResult, OutputResult, Winner, Winners
-from jobrunner.support.errors import CommitRefused, Fatal, SpecError, StorageFailed
+from jobrunner.support.errors import CommitRefused, NonRetryableError, SpecError, StorageFailed
 from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import OutputTarget
@@ -79,7 +79,7 @@ class LocalTasks(ABC):
 
     @abstractmethod
     def run(self, plan: JobPlan) -> None:
-        """Run all tasks, and propagate their errors. Raises Fatal where the masters would fail the job."""
+        """Run all tasks, and propagate their errors. Raises NonRetryableError where the masters would fail the job."""
 
     @contextmanager
     def _attempts(self, plan: JobPlan) -> Iterator[LocalAttempts]:
@@ -113,7 +113,7 @@ class LocalTasks(ABC):
             if failure := self.tally.confirmed_error(_parents(plan), self.done):
                 failed_stage, reason = failure
                 self.attempt = AttemptId(plan.job, StageName(failed_stage), 0, 0)
-                raise Fatal(reason)
+                raise NonRetryableError(reason)
 
         for attempt, result in list(self.sealed.items()):
             written_schemas = {file.output: "" for file in result.files if file.records}
@@ -124,17 +124,17 @@ class LocalTasks(ABC):
 
         if message := self.tally.min_rows_error(self._job.min_rows):
             self.attempt = None
-            raise Fatal(message)
+            raise NonRetryableError(message)
 
     def _check_bad_records(self, plan: JobPlan) -> None:
         if message := self.tally.bad_records_error(plan.input.count_max):
-            raise Fatal(message)
+            raise NonRetryableError(message)
         assert self.attempt is not None
         if self.done[self.attempt.stage] < self.tasks[self.attempt.stage]:
             return
         if message := self.tally.failed_calls_error(_parents(plan), self.done, self._submit):
             self.attempt = None  # No single task is at fault.
-            raise Fatal(message)
+            raise NonRetryableError(message)
 
 
 class LocalExecution(LocalTasks):
@@ -267,7 +267,7 @@ def _isolate_sampling(job: JobGraph) -> Iterator[None]:
     if not job.samples_input or job.keeps_processes:
         yield
         return
-    isolation = Isolation(JobSnapshot([source.map for source in job.sources], job.module))
+    isolation = Isolation(CapturedGlobals([source.map for source in job.sources], job.module))
     with isolation.task():
         yield
     isolation.check_large_objects()

@@ -30,7 +30,7 @@ from jobrunner.engine.resume.submitter.resumption import ClusterStores
 from jobrunner.protocol.client import JobState, WorkRetention
 from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
-from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spelling import option
 from jobrunner.worker.resources import worker_capacity
@@ -57,7 +57,7 @@ def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, s
 
 
 def prepare_on_ray(request: JobRequest, settings: Settings, cluster: "EmbeddedCluster") -> "BuiltJob":
-    """Like `prepare_embedded`, for workers on Ray. Also raises Unavailable."""
+    """Like `prepare_embedded`, for workers on Ray. Also raises ClusterUnavailable."""
     assert cluster.ray_workers is not None
     slots = cluster.ray_workers.scaler.planned_slots()
     with unless_repeated(request, settings):
@@ -124,7 +124,7 @@ def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_statu
     except (JobrunnerError, CancelledError) as error:
         if cluster.is_deleted:
             message = f"{cluster.directory} was deleted while in use by this run's cluster: run the job again"
-            raise Unavailable(message) from error
+            raise ClusterUnavailable(message) from error
         cluster.keep()
         error.add_note(f"the logs of masters and workers are kept in {cluster.directory}")
         raise
@@ -177,7 +177,7 @@ def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -
             cluster.job_cleaned_up()
         return Outcome(status, output_format=built.plan.output.format)
     if cluster.is_deleted:
-        raise Unavailable(f"job {status.id} is {status.state}")
+        raise ClusterUnavailable(f"job {status.id} is {status.state}")
 
     cluster.keep()
     has_work_on_workers = built.submit.keeps is WorkRetention.WORKERS and any(stage.done for stage in status.stages)

@@ -29,7 +29,7 @@ from jobrunner.protocol.run_options import (
     resolve_options,
 )
 from jobrunner.protocol.status import trial_warning_of
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.support.system.signals import signals_as_interrupts
 
@@ -46,7 +46,8 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
     Ctrl-C kills the job and stops its embedded cluster. On an existing cluster, Ctrl-C only stops waiting and the job
     continues, unless its output is temporary.
 
-    Raises SpecError if the job or the options are invalid, and Unavailable or Unknown if no master responds.
+    Raises SpecError if the job or the options are invalid, and ClusterUnavailable or OutcomeUnknown if no master
+    responds.
     """
     options = resolve_options(LaunchOptions, launch.options)
     check_combination({**launch.options, "cluster": launch.connect})
@@ -114,14 +115,17 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
 def follow_on_cluster(
     handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
 ) -> Outcome:
-    """Wait for a job on a running cluster. A timeout (which raises Unavailable) or Ctrl-C leaves the job running."""
+    """Wait for a job on a running cluster.
+
+    A timeout (which raises ClusterUnavailable) or Ctrl-C leaves the job running.
+    """
     from jobrunner.client.remote.handle import wait_for_end
 
     job = f"{handle.id} {cluster_options}".strip()
     try:
         status = wait_for_end(handle, on_status, timeout_s)
     except TimeoutError as error:
-        raise Unavailable(f"{error}; the job was not stopped: wait again, or `jobrunner kill {job}`") from error
+        raise ClusterUnavailable(f"{error}; the job was not stopped: wait again, or `jobrunner kill {job}`") from error
     except KeyboardInterrupt:
         raise KeyboardInterrupt(
             f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"

@@ -11,5 +11,6 @@ worker_files            the logs and code that workers serve
 work_collector          `gc` for the finished work of failed jobs
 cluster_connection      the blocking connection to the masters that all of these modules use
 
-All calls block, except those of AsyncClient. A call whose outcome is indeterminate raises Unknown and can be retried.
+All calls block, except those of AsyncClient. A call whose outcome is indeterminate raises OutcomeUnknown and can be
+retried.
 """

@@ -46,7 +46,7 @@ from jobrunner.protocol.status import (
     ClusterInfo,
     JobStatus,
 )
-from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused, SpecError, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.support.public_calls import private_constructor, public_call, public_methods
 from jobrunner.support.settings.loader import checked_settings
@@ -65,8 +65,9 @@ class Client:
             handle = client.submit(job, input="books/", output="counts")
             print(handle.wait().output)
 
-    The client connects on first use. Its methods raise Unavailable if no master responds within
-    `limits.connect_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
+    The client connects on first use. Its methods raise ClusterUnavailable if no master responds within
+    `limits.connect_timeout_ms` (one minute by default), and OutcomeUnknown if a request may or may not have been
+    applied.
     A child process that is forked after the first use needs its own client: the inherited one raises SpecError.
 
     Args:
@@ -155,8 +156,8 @@ class Client:
         Args:
             job: A `Job`, or the result of `Dataset.to_job`.
             **options: See `RunOptions`, without the options that choose or start a cluster. With `job_id`, it is safe
-                to submit again, even after Unknown: the handle then refers to the earlier run if that is still in
-                progress, or to a finished run if the job has committed.
+                to submit again, even after OutcomeUnknown: the handle then refers to the earlier run if that is still
+                in progress, or to a finished run if the job has committed.
 
         Raises:
             SpecError: The job is invalid. Nothing was sent.
@@ -230,25 +231,29 @@ class Client:
             reason: A note for other operators.
 
         Raises:
-            Refused: No live worker has this number.
+            RequestRefused: No live worker has this number.
         """
         return self._connection.call(DrainWorker(number, on, reason), DrainStatus)
 
     def forget_worker(self, number: int) -> None:
-        """Remove the permanently lost worker with this `number` from the worker list. Raises Refused if it is live."""
+        """Remove the permanently lost worker with this `number` from the worker list.
+
+        Raises RequestRefused if it is live.
+        """
         self._connection.call(ForgetWorker(number), Ack)
 
     def transfer(self, master: int | None = None) -> int:
         """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.
 
-        Raises Refused if that master cannot become leader, and Unavailable if it does not take over in time.
+        Raises RequestRefused if that master cannot become leader, and ClusterUnavailable if it does not take over in
+        time.
         """
         # Choose on the client, so that a retried request does not transfer leadership twice.
         if master is None:
             info = self.cluster()
             others = [member for member in info.masters if member.id != info.leader and member.role != "down"]
             if not others:
-                raise Refused("no other master is running")
+                raise RequestRefused("no other master is running")
             master = max(others, key=lambda member: (member.commit_index, -member.id)).id
         return self._connection.call(TransferLeadership(master), TransferResponse).leader
 
@@ -268,8 +273,8 @@ class Client:
     def backup(self) -> bytes:
         """Return a backup of the masters' state, in the file format that `jobrunner masters restore` reads.
 
-        The backup includes everything acknowledged before the call. Jobs keep running. Raises Unavailable if no leader
-        responds in time.
+        The backup includes everything acknowledged before the call. Jobs keep running. Raises ClusterUnavailable if no
+        leader responds in time.
         """
         deadline = time.monotonic() + self.settings.limits.connect_timeout_ms / 1000
         while True:
@@ -277,7 +282,7 @@ class Client:
             self.cluster()
             try:
                 return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_TIMEOUT_S)
-            except Unavailable:
+            except ClusterUnavailable:
                 if time.monotonic() >= deadline:
                     raise
 
@@ -311,7 +316,7 @@ class Client:
             ttl: Lease duration in seconds: without a response from the masters for this long, the lock is no longer
                 safely held. Defaults to `locks.ttl_ms`.
             timeout: Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
-                Without a leader, the wait raises Unavailable, at most three seconds later.
+                Without a leader, the wait raises ClusterUnavailable, at most three seconds later.
             shared: Acquire in shared mode, which excludes only exclusive holders.
             delay: Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
             on_in_doubt: Called with the lock, in another thread, when it is lost or in doubt, which means that no
@@ -341,7 +346,7 @@ class Client:
             reason: A note that `locks()` shows with the release.
 
         Raises:
-            Refused: The lock is not held, or is held by a job.
+            RequestRefused: The lock is not held, or is held by a job.
         """
         return self._connection.run(force_release(self._connection, name, reason=reason))
 
@@ -376,7 +381,10 @@ def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def resolve_job(client: Client, text: str, *, stale: bool = False, timeout_s: float = math.inf) -> JobId:
-    """Resolve `text` as `Client.find_job` does. Raises Unavailable if no master has answered after `timeout_s`."""
+    """Resolve `text` as `Client.find_job` does.
+
+    Raises ClusterUnavailable if no master has answered after `timeout_s`.
+    """
     if not is_job_prefix(text):
         return client.job(text).id
     request = FindJobs(text.lower(), stale)

@@ -20,7 +20,7 @@ import msgspec
 
 from jobrunner.protocol.rpc.channel import CALLS_MAX
 from jobrunner.protocol.rpc.tokens import claims_of
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.structs import LimitsSection, Settings
 from jobrunner.support.system.event_loop import new_event_loop
 
@@ -83,7 +83,7 @@ class ClusterConnection:
     def call(self, message: msgspec.Struct, reply: type[Reply], *, timeout_s: float = math.inf) -> Reply:
         """Send `message` and return the response.
 
-        Raises the error returned by the masters, or Unavailable or Unknown if none was reached within
+        Raises the error returned by the masters, or ClusterUnavailable or OutcomeUnknown if none was reached within
         `limits.connect_timeout_ms`. `timeout_s` shortens that limit, to no less than two seconds.
         """
         return self.run(self.request(message, reply, deadline_s=self._time_limit_s(timeout_s)))
@@ -102,11 +102,11 @@ class ClusterConnection:
             request = msgspec.structs.replace(request, after=page.next)
 
     def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
-        """Return the file that a master serves at `path`. Raises Unavailable, Refused or Denied."""
+        """Return the file that a master serves at `path`. Raises ClusterUnavailable, RequestRefused or Denied."""
         return self.run(self._fetch(path, bytes_max, timeout_s))
 
     def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None:
-        """Store a large blob on a commit quorum of the masters. Raises Unavailable, Refused or Denied."""
+        """Store a large blob on a commit quorum of the masters. Raises ClusterUnavailable, RequestRefused or Denied."""
 
         async def upload() -> None:
             await self._master_client().upload_blob(blob, file, size)
@@ -135,7 +135,7 @@ class ClusterConnection:
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the loop's thread and return its result. An interrupt (Ctrl-C) cancels the coroutine.
 
-        Raises the coroutine's error, or Unavailable after `close`.
+        Raises the coroutine's error, or ClusterUnavailable after `close`.
         """
         task = BackgroundTask(coroutine)
         try:
@@ -148,13 +148,15 @@ class ClusterConnection:
         return task.result()
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> "BackgroundTask[T]":
-        """Start a coroutine in the loop's thread. Raises Unavailable after `close`."""
+        """Start a coroutine in the loop's thread. Raises ClusterUnavailable after `close`."""
         task = BackgroundTask(coroutine)
         self._schedule(coroutine, task.start)
         return task
 
     def _schedule(self, coroutine: Coroutine[Any, Any, Any], start: Callable[[asyncio.AbstractEventLoop], T]) -> T:
-        """Call `start`, which hands the coroutine to the loop, and return its result. Raises Unavailable after `close`.
+        """Call `start`, which hands the coroutine to the loop, and return its result.
+
+        Raises ClusterUnavailable after `close`.
 
         Once the loop runs, this takes no lock. In Python 3.14, Ctrl-C at the start of a `with` block leaves its lock
         held, which would block the call that kills the interrupted job.
@@ -165,7 +167,7 @@ class ClusterConnection:
 
         try:
             started = start(self._loop or self._start_loop())
-        except (Unavailable, RuntimeError):
+        except (ClusterUnavailable, RuntimeError):
             # A closed loop raises RuntimeError.
             coroutine.close()
             self._refuse_if_closed()
@@ -189,7 +191,7 @@ class ClusterConnection:
 
     def _refuse_if_closed(self) -> None:
         if self._closed:
-            raise Unavailable("the client is closed") from None
+            raise ClusterUnavailable("the client is closed") from None
 
     async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine as `run` does, from another event loop.
@@ -205,8 +207,8 @@ class ClusterConnection:
         """Send a long poll from the loop's thread. Every wait of a client repeats this call until it has its answer.
 
         The leader responds when the awaited event happens, after `message.timeout_ms`, or at the monotonic time
-        `deadline`, whichever is first. Raises Unavailable if there is no leader for `limits.connect_timeout_ms`, or
-        at most OVERRUN_S after the deadline.
+        `deadline`, whichever is first. Raises ClusterUnavailable if there is no leader for `limits.connect_timeout_ms`,
+        or at most OVERRUN_S after the deadline.
         """
         left_ms = (deadline - time.monotonic()) * 1000
         wait_ms = math.ceil(min(message.timeout_ms, left_ms))
@@ -215,7 +217,7 @@ class ClusterConnection:
         elif wait_ms > 0:
             long_poll = msgspec.structs.replace(message, timeout_ms=wait_ms)
             async with self._long_polls:
-                with contextlib.suppress(Unavailable):
+                with contextlib.suppress(ClusterUnavailable):
                     return await self.request(long_poll, reply, long_poll_ms=wait_ms, deadline_s=_LATE_S)
 
         # A new leader starts a long poll again, so only a request that is not held shows that the cluster is gone.

@@ -41,13 +41,13 @@ from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, trial_
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import (
+    ClusterUnavailable,
     CorruptData,
     JobEnded,
     JobKilled,
     JobrunnerError,
     SpecError,
     TaskError,
-    Unavailable,
 )
 from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
@@ -174,7 +174,7 @@ class JobHandle(NoPublicConstructor):
             TaskError: The job failed.
             JobKilled: The job was killed.
             TimeoutError: The job has not finished in time, or no leader has answered. The job is not stopped.
-            Unavailable: No leader has answered for `limits.connect_timeout_ms`, and the timeout has not expired.
+            ClusterUnavailable: No leader has answered for `limits.connect_timeout_ms`, and the timeout has not expired.
         """
         with notebook_progress(self._connection.ui_url) as on_status:
             status = wait_for_end(self, on_status, timeout)
@@ -249,7 +249,7 @@ class JobHandle(NoPublicConstructor):
         request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
         try:
             return await self._connection.poll(request, JobStatus, deadline=deadline)
-        except Unavailable as error:
+        except ClusterUnavailable as error:
             if time.monotonic() < deadline:
                 raise
             raise TimeoutError(f"the state of job {self.id} is unknown: {error}") from error

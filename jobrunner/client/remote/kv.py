@@ -129,15 +129,15 @@ class Kv:
     ) -> TransactionResult:
         """Atomically apply `then` if all `compares` are true, or else `otherwise`. Each step is a Get, Put or Delete.
 
-        The result's `succeeded` field is True if `then` was applied. Raises Refused if the masters reject the
-        transaction. After LockLost or Unknown, it may or may not have been applied.
+        The result's `succeeded` field is True if `then` was applied. Raises RequestRefused if the masters reject the
+        transaction. After LockLost or OutcomeUnknown, it may or may not have been applied.
         """
         return self._run(self._requests.transact(compares, then, otherwise))
 
     def watch(self, prefix: str = "", *, revision: int | None = None) -> Iterator[KeyChange]:
         """Yield each change to keys under `prefix`, in order and indefinitely, starting at `revision` (default: now).
 
-        Raises Compacted if that revision is no longer retained; recover by listing the keys again.
+        Raises RevisionCompacted if that revision is no longer retained; recover by listing the keys again.
         """
         if revision is None:
             revision = self._run(self._requests.next_revision(prefix))

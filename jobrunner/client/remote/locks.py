@@ -42,7 +42,15 @@ from jobrunner.protocol.locks import (
     ReleaseResult,
 )
 from jobrunner.protocol.messages import Ack
-from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
+from jobrunner.support.errors import (
+    ClusterUnavailable,
+    LockBusy,
+    LockInDoubt,
+    LockLost,
+    RequestRefused,
+    SessionEnded,
+    SpecError,
+)
 from jobrunner.support.ids import Token
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
 from jobrunner.support.settings.structs import LocksSection
@@ -109,11 +117,11 @@ class LockHandle:
     async def acquire(self, on_change: Callable[[], None]) -> None:
         """Acquire the lock. `on_change` is called in this loop whenever the lock's state may have changed.
 
-        Raises LockBusy, LockLost, Refused, Unavailable or Unknown. After an error, the request is neither held nor
-        queued.
+        Raises LockBusy, LockLost, RequestRefused, ClusterUnavailable or OutcomeUnknown. After an error, the request is
+        neither held nor queued.
         """
         if self._session is not None:
-            raise Refused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
+            raise RequestRefused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
 
         deadline = deadline_after(self._wait_s)
         limit_s = None if self._wait_s is None else self._wait_s + OVERRUN_S
@@ -128,7 +136,9 @@ class LockHandle:
                         if not (session.has_expired and tries_left):
                             raise
         except TimeoutError:
-            raise Unavailable(f"lock {self.name}: no master responded as leader within {self._wait_s:g} s") from None
+            raise ClusterUnavailable(
+                f"lock {self.name}: no master responded as leader within {self._wait_s:g} s"
+            ) from None
 
     async def _acquire_in(self, session: LockSession, deadline: float, on_change: Callable[[], None]) -> None:
         ticket = session.reserve_sequence_number()
@@ -160,7 +170,7 @@ class LockHandle:
         except SessionEnded as error:
             raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
 
-    def _not_granted_error(self, outcome: AnyOutcome) -> Refused:
+    def _not_granted_error(self, outcome: AnyOutcome) -> RequestRefused:
         if isinstance(outcome, ReleaseResult):
             return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
         if isinstance(outcome, LockConflict) and outcome.owner:
@@ -177,7 +187,7 @@ class LockHandle:
             await session.execute(release, deadline_s=min(_WITHDRAW_TIMEOUT_S, left_s))
         except LockLost:
             pass
-        except (Unavailable, Refused):
+        except (ClusterUnavailable, RequestRefused):
             session.execute_in_background(release)
         except asyncio.CancelledError:
             session.execute_in_background(release)
@@ -217,10 +227,10 @@ class LockHandle:
                 return isinstance(outcome, ReleaseResult) and outcome.held
             except LockLost:
                 break
-            except Unavailable:
+            except ClusterUnavailable:
                 # The outcome is unknown, so let the lease expire instead.
                 session.abandon()
-            except Refused:
+            except RequestRefused:
                 # The session has too many requests in flight. Retry.
                 await asyncio.sleep(_POLL_S)
         return False
@@ -271,9 +281,9 @@ async def force_release(connection: ClusterConnection, name: str, *, reason: str
     listed = await list_locks(connection, name)
     lock = next((info for info in listed.locks if info.name == name), None)
     if lock is None or not (lock.holders or lock.job):
-        raise Refused(f"lock {name} is not held")
+        raise RequestRefused(f"lock {name} is not held")
     if lock.job:
-        raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
+        raise RequestRefused(f"lock {name} is held by job {lock.job}: kill the job")
 
     for holder in lock.holders:
         assert holder.token is not None
@@ -330,8 +340,8 @@ class Lock(_LockBase):
         Raises:
             LockBusy: The wait timed out.
             LockLost: The masters have ended the session.
-            Refused: The masters rejected the request.
-            Unavailable: No leader responded within the timeout, or for `limits.connect_timeout_ms`.
+            RequestRefused: The masters rejected the request.
+            ClusterUnavailable: No leader responded within the timeout, or for `limits.connect_timeout_ms`.
         """
         try:
             self._connection.run(self._handle.acquire(self._on_change))

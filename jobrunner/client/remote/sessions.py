@@ -30,7 +30,7 @@ from jobrunner.protocol.locks import (
     Transact,
 )
 from jobrunner.protocol.messages import Ack
-from jobrunner.support.errors import JobrunnerError, LockLost, Refused, SessionEnded, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, LockLost, RequestRefused, SessionEnded
 from jobrunner.support.ids import ClientId, Token
 from jobrunner.support.system import portability
 
@@ -72,7 +72,7 @@ class LockSession:
 
     @classmethod
     async def open(cls, connection: ClusterConnection, *, ttl_ms: int, owner: str) -> "LockSession":
-        """Open a session. Raises Refused or Unavailable."""
+        """Open a session. Raises RequestRefused or ClusterUnavailable."""
         sent_at = lease_now()
         opened = await connection.request(OpenClient(uuid.uuid4().hex, owner, ttl_ms), OpenClientResponse)
         return cls(connection, opened.client, ttl_ms=ttl_ms, sent_at=sent_at)
@@ -115,8 +115,9 @@ class LockSession:
     ) -> AnyOutcome:
         """Apply an operation at most once and return its outcome.
 
-        Raises Refused, Unavailable, Unknown, or LockLost if the session has expired. After Unknown or LockLost, the
-        operation may have been applied. After Unknown it may also be applied later, but never after the next request.
+        Raises RequestRefused, ClusterUnavailable, OutcomeUnknown, or LockLost if the session has expired. After
+        OutcomeUnknown or LockLost, the operation may have been applied. After OutcomeUnknown it may also be applied
+        later, but never after the next request.
         """
         sequence = sequence or self.reserve_sequence_number()
         self._unacknowledged.add(sequence)
@@ -145,7 +146,7 @@ class LockSession:
         """
         for earlier in sorted(self._unacknowledged - self._open_requests):
             if earlier > min(self._open_requests):
-                with contextlib.suppress(Refused):
+                with contextlib.suppress(RequestRefused):
                     await self._send(earlier, _EMPTY_TRANSACTION, deadline_s)
             self._unacknowledged.discard(earlier)
 
@@ -160,7 +161,7 @@ class LockSession:
             try:
                 await self.execute(operation, deadline_s=self._lease.ttl_s)
                 return
-            except (Unavailable, Refused):
+            except (ClusterUnavailable, RequestRefused):
                 await asyncio.sleep(self._lease.keepalive_s)
 
     def abandon(self) -> None:
@@ -185,7 +186,7 @@ class LockSession:
         was_lost = self.state is LeaseState.LOST
         self._stop()
         if not was_lost:
-            with contextlib.suppress(Unavailable, Refused):
+            with contextlib.suppress(ClusterUnavailable, RequestRefused):
                 await self._connection.request(CloseClient(self.client), Ack, deadline_s=min(_CLOSE_WAIT_S, self.ttl_s))
 
     # --- background tasks --------------------------------------------------------------------------------------------
@@ -244,7 +245,7 @@ class Sessions:
         return bool(self._by_ttl)
 
     async def get(self, ttl_ms: int) -> LockSession:
-        """Return the session with this TTL. Raises Refused or Unavailable if it cannot be opened."""
+        """Return the session with this TTL. Raises RequestRefused or ClusterUnavailable if it cannot be opened."""
         async with self._opening:
             session = self._by_ttl.get(ttl_ms)
             # After a slow response, the new lease may have expired already.

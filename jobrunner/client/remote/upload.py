@@ -33,7 +33,7 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.status import JobList, JobStatus
-from jobrunner.support.errors import OutputBusy, Refused, Unknown, UnknownJob
+from jobrunner.support.errors import OutcomeUnknown, OutputBusy, RequestRefused, UnknownJob
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Hash, JobId
 
@@ -111,8 +111,8 @@ def _find_running(cluster: RemoteCluster, request: JobRequest) -> JobHandle | No
 def send(cluster: RemoteCluster, built: "BuiltJob") -> JobHandle:
     """Upload the blobs (plan, code and data) that the masters lack, and submit the job.
 
-    Raises Refused if the masters reject the job, and Unknown, with the job id in its `job` field, if the outcome is
-    indeterminate.
+    Raises RequestRefused if the masters reject the job, and OutcomeUnknown, with the job id in its `job` field, if the
+    outcome is indeterminate.
     """
     failpoint("client.submit.before")
     small = {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= _SMALL_BLOB_BYTES}
@@ -122,12 +122,12 @@ def send(cluster: RemoteCluster, built: "BuiltJob") -> JobHandle:
     try:
         with sentinel(built.plan):
             response = _submit_uploaded(cluster, built, message)
-    except Unknown as error:
+    except OutcomeUnknown as error:
         job = built.submit.job
         advice = f"`jobrunner status {job}` shows whether the job was accepted"
         if built.submit.key is not None:
             advice = "submitting again with the same job_id is safe"
-        raise Unknown(f"{error}; {advice}", job=job) from error
+        raise OutcomeUnknown(f"{error}; {advice}", job=job) from error
     failpoint("client.submit.after")
     return cluster.job(response.job)
 
@@ -170,7 +170,7 @@ def _submit_uploaded(cluster: RemoteCluster, built: "BuiltJob", message: SubmitW
     for _ in range(_SUBMIT_TRIES - 1):
         try:
             return cluster.connection.call(message, SubmitResponse)
-        except Refused as refusal:
+        except RequestRefused as refusal:
             # Order matters: cleaning up a finished job also deletes its code, which this job may share.
             output_is_free = _wait_for_clean_up(cluster, refusal)
             if not (_upload_missing(cluster, built, message) or output_is_free):
@@ -178,7 +178,7 @@ def _submit_uploaded(cluster: RemoteCluster, built: "BuiltJob", message: SubmitW
     return cluster.connection.call(message, SubmitResponse)
 
 
-def _wait_for_clean_up(cluster: RemoteCluster, refusal: Refused) -> bool:
+def _wait_for_clean_up(cluster: RemoteCluster, refusal: RequestRefused) -> bool:
     """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
     if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
         return False

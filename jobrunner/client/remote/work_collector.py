@@ -33,7 +33,10 @@ class WorkCollector:
         self._running = set[str]()
 
     def add_cluster(self, client: Client) -> None:
-        """Also search a cluster's workers, but keep the work of its running jobs. Raises Denied or Unavailable."""
+        """Also search a cluster's workers, but keep the work of its running jobs.
+
+        Raises Denied or ClusterUnavailable.
+        """
         if client.grant is not None:
             # The client has a personal token, which names a user and a role.
             client.grant.require(AccessRole.SUBMIT)

@@ -10,7 +10,7 @@ import msgspec
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.support.spec.job_key import JobKey
 
 
@@ -27,7 +27,7 @@ def make_key(text: str, request: JobRequest) -> JobKey:
 def _code_digest(graph: JobGraph) -> str:
     """Hash the user's code and the values that it can reach."""
     functions = list(graph.user_functions())
-    snapshot = JobSnapshot(functions, graph.module)
+    snapshot = CapturedGlobals(functions, graph.module)
     parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
     # Functions of installed packages are identified by name. A dataset is identified by a summary of its operations,
     # because the functions that the operations compile to vary with the input.

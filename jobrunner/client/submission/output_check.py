@@ -18,7 +18,7 @@ from jobrunner.data.storage.partition_columns import path_columns
 from jobrunner.data.storage.urls import refuse_ray_working_directory, shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
+from jobrunner.support.errors import JobrunnerError, OutcomeUnknown, SpecError
 from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
@@ -85,8 +85,8 @@ def sentinel(plan: "JobPlan") -> Iterator[None]:
     try:
         yield
     except JobrunnerError as error:
-        # Unknown means that the masters may have accepted the job.
-        if not isinstance(error, Unknown):
+        # OutcomeUnknown means that the masters may have accepted the job.
+        if not isinstance(error, OutcomeUnknown):
             with contextlib.suppress(OSError):
                 committer.delete_sentinel()
         raise

@@ -33,7 +33,7 @@ from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside_task
@@ -124,7 +124,7 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(urls_of, graph.sources)))
 
 
-def _snapshot_with_inputs(request: JobRequest, division: InputDivision, *, output_url: str) -> JobSnapshot:
+def _snapshot_with_inputs(request: JobRequest, division: InputDivision, *, output_url: str) -> CapturedGlobals:
     """Return the code and values that the job's functions can reach, with the paths and parameters that tasks get."""
     snapshot = snapshot_of(request.graph)
     snapshot.given_values = [output_url, *(file.url for file in division.files), *request.params.values()]

@@ -29,7 +29,7 @@ from jobrunner.cluster.ray.nodes import (
     combined,
 )
 from jobrunner.protocol.host import is_loopback
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.extras import install_command
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
@@ -64,7 +64,7 @@ def import_ray() -> Any:
 def connect(address: str, settings: Settings, *, required: bool = True) -> bool:
     """Connect this process to Ray at `address`.
 
-    If Ray is unreachable, raise Unavailable, or return False if `required` is false.
+    If Ray is unreachable, raise ClusterUnavailable, or return False if `required` is false.
     """
     ray = import_ray()
     if ray.is_initialized():
@@ -74,7 +74,9 @@ def connect(address: str, settings: Settings, *, required: bool = True) -> bool:
     if not is_reachable(address, settings):
         if not required:
             return False
-        raise Unavailable(f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?")
+        raise ClusterUnavailable(
+            f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?"
+        )
     try:
         _init(address, settings)
     except (ConnectionError, RuntimeError, ValueError) as error:
@@ -84,7 +86,7 @@ def connect(address: str, settings: Settings, *, required: bool = True) -> bool:
         # The other lines have the versions.
         if reason.startswith("Version mismatch"):
             reason = " ".join(str(error).split())
-        raise Unavailable(f"cannot reach a Ray cluster at {address}: {reason}") from None
+        raise ClusterUnavailable(f"cannot reach a Ray cluster at {address}: {reason}") from None
     return True
 
 
@@ -124,7 +126,7 @@ def _cpus_of_new_ray(settings: Settings) -> int:
 def _join(address: str, settings: Settings) -> str:
     """Connect to Ray at `address`, or else the local one. Return its address, or "" if no local Ray is running.
 
-    Raises Unavailable if Ray rejects this process. The failed connection leaves state behind, so do not retry.
+    Raises ClusterUnavailable if Ray rejects this process. The failed connection leaves state behind, so do not retry.
     """
     if not address:
         address = _local_address()
@@ -137,7 +139,7 @@ def _join(address: str, settings: Settings) -> str:
 def connect_for_job(address: str, settings: Settings) -> bool:
     """Connect to Ray at `address`. By default, reuse this process's connection, or join or start a local instance.
 
-    Return True if this or an earlier call started the Ray instance. Raises SpecError or Unavailable.
+    Return True if this or an earlier call started the Ray instance. Raises SpecError or ClusterUnavailable.
     """
     ray = import_ray()
     if not ray.is_initialized():
@@ -147,7 +149,7 @@ def connect_for_job(address: str, settings: Settings) -> bool:
                     _init("local", settings, num_cpus=_cpus_of_new_ray(settings), include_dashboard=False)
             except Exception as error:
                 # Ray also raises plain Exception.
-                raise Unavailable(f"Ray did not start: {first_line(error)}") from error
+                raise ClusterUnavailable(f"Ray did not start: {first_line(error)}") from error
             _started_node_ids.add(ray.get_runtime_context().get_node_id())
     elif ray.util.client.ray.is_connected():
         raise SpecError("jobs need a driver on a Ray node, not a Ray Client (ray://); use `ray job submit`")
@@ -216,13 +218,13 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     while time.monotonic() < deadline:
         if process.poll() is not None:
             reason = last_error(log.read_text(errors="replace"))
-            raise Unavailable(f"Ray exited with status {process.returncode}: {reason}; see {log}")
+            raise ClusterUnavailable(f"Ray exited with status {process.returncode}: {reason}; see {log}")
         if connect(address, settings, required=False):
             return address, process.pid
         time.sleep(_POLL_S)
 
     process.kill()
-    raise Unavailable(f"Ray did not start within {timeout_s:g} s: see {log}")
+    raise ClusterUnavailable(f"Ray did not start within {timeout_s:g} s: see {log}")
 
 
 def last_error(output: str) -> str:

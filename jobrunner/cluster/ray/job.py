@@ -34,7 +34,7 @@ def join_ray(address: str, settings: Settings) -> Settings:
     """Connect to Ray if necessary, and return settings under which Ray's nodes can reach the masters.
 
     `address` is host:port. If it is "", use this process's connection, or join or start Ray locally. Raises
-    SpecError or Unavailable.
+    SpecError or ClusterUnavailable.
     """
     check_section(settings.ray)
     is_own_ray = not is_connected_elsewhere(address) and connect_for_job(address, settings)
@@ -117,7 +117,7 @@ class _ScalerInChild:
         return self._child.poll() is None
 
     def planned_slots(self) -> int:
-        """Wait until the child has connected to Ray. Raises SpecError or Unavailable."""
+        """Wait until the child has connected to Ray. Raises SpecError or ClusterUnavailable."""
         assert self._child.stdout is not None
         self._response = self._response or self._child.stdout.readline().strip()
         if not self._response.isdecimal():

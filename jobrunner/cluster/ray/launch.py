@@ -63,7 +63,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
     """Start a cluster on Ray, or its missing parts. Once it accepts jobs, return it with any warnings.
 
     `address` is the host:port of a Ray cluster. If empty, use a local one or start one, which `ray_down` stops. An
-    existing cluster keeps its settings. Raises SpecError or Unavailable.
+    existing cluster keeps its settings. Raises SpecError or ClusterUnavailable.
     """
     directory = directory.absolute()
     placement.check_section(settings.ray)
@@ -120,7 +120,7 @@ def _start_scaler(cluster: ClusterDir) -> None:
 def ray_down(directory: Path) -> list[str]:
     """Stop all daemons, and Ray if it was started for this cluster. Return a line for each.
 
-    The masters' directories stay on their nodes. Raises SpecError or Unavailable.
+    The masters' directories stay on their nodes. Raises SpecError or ClusterUnavailable.
     """
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)

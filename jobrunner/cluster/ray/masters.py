@@ -26,7 +26,7 @@ from jobrunner.cluster.ray.nodes import RayNode
 from jobrunner.cluster.ray.placement import Actor, actors_of, call_actors, create_actor, on_node, results_of
 from jobrunner.protocol.cluster import AddMaster, MasterMember, RemoveMaster
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ def replacement_node(nodes: Mapping[str, RayNode], current: str | None, occupied
 
 
 def start_masters(cluster: ClusterDir) -> None:
-    """Start the masters of a new cluster, or the missing masters of an existing cluster. Raises Unavailable."""
+    """Start the masters of a new cluster, or the missing masters of an existing cluster. Raises ClusterUnavailable."""
     if not cluster.file.masters:
         _start_first_masters(cluster)
         return
@@ -97,7 +97,7 @@ def start_masters(cluster: ClusterDir) -> None:
     count = len(cluster.file.masters)
     quorum = cluster.file.quorums(count).election
     if count - len(lost_ids) < quorum:
-        raise Unavailable(
+        raise ClusterUnavailable(
             f"no node of this Ray has the directory of master {', '.join(lost_ids)} in {pattern}: bring the nodes back "
             f"that had them; the cluster cannot continue without {quorum} of its {count} masters"
         )
@@ -118,7 +118,7 @@ def _start_first_masters(cluster: ClusterDir) -> None:
     for number in range(cluster.settings().cluster.masters):
         node = choose_node(nodes, occupied)
         if node is None:
-            raise Unavailable("Ray is draining all its nodes")
+            raise ClusterUnavailable("Ray is draining all its nodes")
         occupied.append(node)
         daemon = Daemon(number, "", [], member=uuid.uuid4().hex)
         cluster.file.masters.append(daemon)
@@ -247,7 +247,7 @@ class MasterReplacer:
         def check_alive() -> None:
             (status,) = results_of([actor.status.remote()])
             if status.has_ended:
-                raise Unavailable(f"the new master {number} exited with status {status.status}")
+                raise ClusterUnavailable(f"the new master {number} exited with status {status.status}")
 
         await promote(self._cluster, group, daemon, check_alive)
 

@@ -18,7 +18,7 @@ from jobrunner.cluster.ray.nodes import (
     Resources,
 )
 from jobrunner.protocol.rpc.tls import certificates_of
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
 from jobrunner.support.settings.structs import RaySection, Settings
 
@@ -199,7 +199,7 @@ def call_actors(actors: Mapping[_Key, Actor], method: str, *arguments: object, t
 
 
 def results_of(calls: list[ActorCall], timeout_s: float | None = _CALL_TIMEOUT_S) -> list[Any]:
-    """Return the results of calls. Raises their SpecError, or Unavailable if an actor does not respond."""
+    """Return the results of calls. Raises their SpecError, or ClusterUnavailable if an actor does not respond."""
     ray = import_ray()
     try:
         return list(ray.get(calls, timeout=timeout_s))
@@ -207,7 +207,7 @@ def results_of(calls: list[ActorCall], timeout_s: float | None = _CALL_TIMEOUT_S
         cause = getattr(error, "cause", None)
         if isinstance(cause, SpecError):
             raise SpecError(str(cause)) from None
-        raise Unavailable(f"an actor on Ray is not responding: {describe_error(error)}") from None
+        raise ClusterUnavailable(f"an actor on Ray is not responding: {describe_error(error)}") from None
 
 
 def describe_error(error: Exception) -> str:

@@ -7,7 +7,7 @@ A reservation is an idle actor that holds Ray's resources for one task. It is re
 confirmed that no attempt uses it. All slots of a worker have the same size (a `ResourceRequest`) and the same GPUs.
 
 A slot for a retry or a straggler must avoid certain places. Ray can exclude a node, but not a GPU. So the pool keeps
-the reservations of an avoided GPU while it asks for another. leases.py decides when slots go to those who wait.
+the reservations of an avoided GPU while it asks for another. sharing.py decides when slots go to those who wait.
 """
 
 import math
@@ -17,7 +17,6 @@ from itertools import count
 
 import msgspec
 
-from jobrunner.cluster.ray.leases import Claim, Holding, SlotLeases
 from jobrunner.cluster.ray.nodes import (
     NODE_ID_LABEL,
     LabelConstraint,
@@ -27,6 +26,7 @@ from jobrunner.cluster.ray.nodes import (
     RayView,
     Resources,
 )
+from jobrunner.cluster.ray.sharing import Claim, Holding, SlotSharing
 from jobrunner.protocol.cluster import SlotDemand, SlotKind, WorkerUsage
 from jobrunner.protocol.values import Place, ResourceRequest
 from jobrunner.support.ids import SessionId
@@ -130,7 +130,7 @@ class WorkerPool:
         self.limits = limits
         self.pending: list[SlotReservation] = []
         self.workers: list[PoolWorker] = []
-        self.leases = SlotLeases()
+        self.sharing = SlotSharing()
         self.unavailable = frozenset[SlotKind]()  # The masters should not wait for these.
         self.failed_nodes: dict[str, float] = {}  # Until when each node is avoided, because no worker starts there.
         self.group_resources: dict[ResourceRequest, Resources] = {}  # For the requests in the caller's placement group.
@@ -223,7 +223,7 @@ class WorkerPool:
         missing, spare = self._match(needed, view)
 
         claims = [*map(Claim, view.pending), *self._own_claims(missing, dict(demand.weights), now)]
-        self.leases.update(claims, self._holdings(), view.nodes, now)
+        self.sharing.update(claims, self._holdings(), view.nodes, now)
         vacated_nodes = self._nodes_to_vacate(missing)
         self._shrink(spare, missing, vacated_nodes, now)
         self._request(missing, vacated_nodes, view, now)
@@ -258,7 +258,7 @@ class WorkerPool:
                 continue
             wait.asked_at = now
             wait.waited_s += elapsed_s
-            if self.leases.may_request(kind.request) and not view.is_adding_node:
+            if self.sharing.may_request(kind.request) and not view.is_adding_node:
                 wait.refused_s += elapsed_s
 
         # The masters stop asking for an unavailable kind. They would start again if it were forgotten at once.
@@ -376,7 +376,7 @@ class WorkerPool:
 
             # Without a minimum lease, two jobs could pass a slot back and forth before either has run a task.
             new_slots = sum(now - reservation.leased_at < self.limits.lease_s for reservation in worker.reservations)
-            worker.wanted_slots = int(min(useful_slots, max(new_slots, self.leases.slots_max(worker.number))))
+            worker.wanted_slots = int(min(useful_slots, max(new_slots, self.sharing.slots_max(worker.number))))
             if worker.is_leaving or worker.grant.node in vacated_nodes:
                 worker.wanted_slots = 0
             del worker.reservations[max(worker.wanted_slots, worker.slots) :]
@@ -387,7 +387,7 @@ class WorkerPool:
         if any(kind.request == worker.request and worker.grant.node not in _whole_machines(kind) for kind in missing):
             return math.inf
         # Other requests may be waiting for the same resources.
-        if missing or self.leases.is_yielding:
+        if missing or self.sharing.is_yielding:
             return 0.0
         if worker.grant.gpus:
             return min(self.limits.idle_s, _GPU_IDLE_S)
@@ -422,7 +422,7 @@ class WorkerPool:
         return _whole_machines(stricter if self._is_possible(stricter, view) else kind)
 
     def _pending_max(self, kind: SlotKind, view: RayView, now: float) -> int:
-        if not self.leases.may_request(kind.request):
+        if not self.sharing.may_request(kind.request):
             return 0
 
         workers = self._staying_workers(kind.request)

@@ -49,7 +49,7 @@ from jobrunner.protocol.values import ReservedSlot, ResourceRequest
 from jobrunner.protocol.worker import LeaveCluster
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.error_text import first_few
-from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.errors import JobrunnerError, RequestRefused
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import remove_tree
 
@@ -549,7 +549,7 @@ class Scaler:
             return f"a worker on Ray; the last one has failed: {failure}"
         if is_starting:
             return "a worker to start on Ray"
-        if not self._pool.leases.may_request(request):
+        if not self._pool.sharing.may_request(request):
             return "its turn: other tenants or jobs were waiting for its resources on Ray"
 
         nodes = self._view.nodes.values()
@@ -580,7 +580,7 @@ class Scaler:
 
 async def _send_ignoring_refusal(masters: MasterClient, message: msgspec.Struct) -> None:
     # The worker has just left, or has joined again.
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(RequestRefused):
         await masters.call(message, deadline_s=_CALL_TIMEOUT_S)
 
 

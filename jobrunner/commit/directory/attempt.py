@@ -22,7 +22,7 @@ from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.traffic import REQUESTS_MAX
 from jobrunner.protocol.values import OutputFile
 from jobrunner.support.encoding.checksum import crc32
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.failpoints import failpoint
 
 # Larger writes bypass the buffer.
@@ -244,14 +244,14 @@ class DirectoryAttempt(AttemptFiles):
 def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> DirectoryAttempt:
     """Create the attempt's directory.
 
-    Raises Refused if it exists, since the attempt has then already run and no path may be written twice. Raises
+    Raises RequestRefused if it exists, since the attempt has then already run and no path may be written twice. Raises
     StagingGone if the staging directory is gone, and never recreates it.
     """
     path = paths.attempt(partition=partition, attempt=attempt, token=token)
     try:
         disk.claim(path)  # An exclusive mkdir.
     except FileExistsError as error:
-        raise Refused(f"{path} exists: this attempt has run before") from error
+        raise RequestRefused(f"{path} exists: this attempt has run before") from error
     except FileNotFoundError as error:
         raise staging_gone(paths, disk) from error
     failpoint("commit.attempt.mkdir")

@@ -63,7 +63,7 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import CommitRefused, Refused, SpecError, StagingGone
+from jobrunner.support.errors import CommitRefused, RequestRefused, SpecError, StagingGone
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
@@ -278,7 +278,7 @@ class LakehouseCommitter(OutputCommitter):
             self._directory.prune(job.staging)
             raise
         if not is_new:
-            raise Refused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
+            raise RequestRefused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
         return LakehouseAttempt(job, token)
 
     def publish(self, winners: Winners) -> RunReport:

@@ -98,7 +98,7 @@ def compact(url: str | os.PathLike[str], format: OutputFormat | str | None = Non
     Raises:
         SpecError: There is no such table, or it cannot be compacted.
         CorruptData: A data file is damaged.
-        Refused: The commit failed.
+        RequestRefused: The commit failed.
     """
     with configured_storage().applied():
         address = _table_named(os.fspath(url), format)

@@ -23,7 +23,7 @@ from jobrunner.data.storage.object_store import DeferredSink, ObjectSink, Object
 from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
-from jobrunner.support.errors import CorruptData, Refused, StagingGone
+from jobrunner.support.errors import CorruptData, RequestRefused, StagingGone
 from jobrunner.support.failpoints import failpoint
 
 # Object metadata keys for the job and attempt that wrote a file.
@@ -98,7 +98,10 @@ class StoreAttempt(AttemptFiles):
 def open_store_attempt(
     paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
 ) -> StoreAttempt:
-    """Start an attempt. Raises StagingGone if the job has finished, and Refused if this attempt has already run."""
+    """Start an attempt.
+
+    Raises StagingGone if the job has finished, and RequestRefused if this attempt has already run.
+    """
     claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
     # If a response is lost, the client repeats the request, which then finds its own claim file. Random content
     # distinguishes that case from a second run of the attempt, which could overwrite the files of a winner.
@@ -109,7 +112,7 @@ def open_store_attempt(
         store.delete(claim)
         raise StagingGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
     if not is_new and store.read(claim)[0] != data:
-        raise Refused(f"{claim} exists: this attempt has run before")
+        raise RequestRefused(f"{claim} exists: this attempt has run before")
     return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token)
 
 

@@ -49,7 +49,7 @@ from jobrunner.consensus.core.ready import HardState, OutgoingMessage, ProposalI
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import SnapshotReader
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused
 from jobrunner.support.ids import Epoch, MemberId
 
 # Log retention for a member that is catching up, as a multiple of the snapshot interval or the snapshot size.
@@ -174,17 +174,17 @@ class Engine(MemberState, ABC):
     def propose(self, data: bytes) -> ProposalId:
         """Append `data` to the leader's log. If this raises, the proposal will never be applied.
 
-        Raises NotLeader, Refused (too large for one message) or Unavailable (too much uncommitted data).
+        Raises NotLeader, RequestRefused (too large for one message) or ClusterUnavailable (too much uncommitted data).
         """
         role = self.leader_role()
         if role.transfer is not None:
             # Under a steady stream of proposals, the target might never catch up with the end of the log.
-            raise Unavailable("a leadership transfer is in progress")
+            raise ClusterUnavailable("a leadership transfer is in progress")
         entry = Entry(self.log.last_index + 1, self.term, EntryKind.DATA, data)
         if entry.size > self.settings.bulk_bytes_max:
-            raise Refused(f"a proposal of {len(data)} bytes is over the limit of {self.settings.bulk_bytes_max}")
+            raise RequestRefused(f"a proposal of {len(data)} bytes is over the limit of {self.settings.bulk_bytes_max}")
         if role.uncommitted and role.uncommitted_bytes + entry.size > self.settings.proposals_bytes_max:
-            raise Unavailable("too much uncommitted data is waiting for the masters' disks")
+            raise ClusterUnavailable("too much uncommitted data is waiting for the masters' disks")
         role.uncommitted.append((entry.index, entry.size))
         role.uncommitted_bytes += entry.size
         self.log.append(entry)
@@ -206,7 +206,8 @@ class Engine(MemberState, ABC):
         Proposals are rejected until the target becomes leader or one election timeout passes (`transferring` is then
         None). Repeating the same target has no effect; a different target replaces the current one.
 
-        Raises NotLeader, Refused (`target` is not a voter or is unresponsive) or Unavailable (no other voter responds).
+        Raises NotLeader, RequestRefused (`target` is not a voter or is unresponsive) or ClusterUnavailable (no other
+        voter responds).
         """
         return leader.begin_transfer(self, self.leader_role(), target)
 
@@ -225,7 +226,8 @@ class Engine(MemberState, ABC):
         nothing was changed.
 
         Raises the retryable errors ChangePending (the previous change or this leader's first entry is uncommitted) and
-        Unavailable (a transfer is in progress). Also raises NotLeader, MemberRefused, MemberBehind and QuorumAtRisk.
+        ClusterUnavailable (a transfer is in progress). Also raises NotLeader, MemberRefused, MemberBehind and
+        QuorumAtRisk.
         """
         entry = leader.change_members(self, self.leader_role(), change)
         return ProposalId(self.term, entry.index)
@@ -234,7 +236,7 @@ class Engine(MemberState, ABC):
 
     @classmethod
     def decode(cls, data: bytes) -> ConsensusMessage:
-        """Decode a message. Raises Refused if it is malformed or belongs to another protocol."""
+        """Decode a message. Raises RequestRefused if it is malformed or belongs to another protocol."""
         return decode_message(cls.decoder, data)
 
     def step(self, sender: MemberId, message: ConsensusMessage) -> None:

@@ -28,7 +28,14 @@ from jobrunner.consensus.core.ready import OutgoingMessage
 from jobrunner.consensus.core.roles import Leader, LeadershipTransfer, LeavingMember
 from jobrunner.consensus.core.snapshot import read_chunk
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.support.errors import ChangePending, CorruptData, MemberBehind, QuorumAtRisk, Refused, Unavailable
+from jobrunner.support.errors import (
+    ChangePending,
+    ClusterUnavailable,
+    CorruptData,
+    MemberBehind,
+    QuorumAtRisk,
+    RequestRefused,
+)
 from jobrunner.support.ids import MemberId
 
 
@@ -118,12 +125,12 @@ def confirm_reads(me: MemberState, role: Leader) -> None:
 
 def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> MemberId:
     # Without an explicit target, a retry may succeed.
-    error_class = Refused if target is not None else Unavailable
+    error_class = RequestRefused if target is not None else ClusterUnavailable
     if target is None:
         others = [voter for voter in me.voters if voter != me.member]
         target = max(others, key=lambda voter: (*_successor_rank(me, role.progress[voter]), voter), default=None)
     if target is None or target not in me.voters:
-        raise Refused("there is no other voting master to transfer leadership to")
+        raise RequestRefused("there is no other voting master to transfer leadership to")
     if target == me.member:
         role.transfer = None
     elif role.transfer is None or role.transfer.target != target:
@@ -162,7 +169,7 @@ def change_members(me: MemberState, role: Leader, change: Change) -> Entry:
     """Append the configuration that results from `change`. See `Engine.change_members`."""
     old_membership = me.membership
     if role.transfer is not None:
-        raise Unavailable("a leadership transfer is in progress")
+        raise ClusterUnavailable("a leadership transfer is in progress")
     if me.commit_index < role.noop_index:
         raise ChangePending("the new leader's first entry is not yet committed")
     if old_membership.index > me.commit_index:

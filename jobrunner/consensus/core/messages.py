@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from jobrunner.support.errors import CorruptData, Refused
+from jobrunner.support.errors import CorruptData, RequestRefused
 from jobrunner.support.ids import MemberId
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
@@ -157,17 +157,20 @@ def encode_message(message: ConsensusMessage) -> bytes:
 
 
 def decode_message(decoder: "msgspec.msgpack.Decoder[ConsensusMessage]", data: bytes) -> ConsensusMessage:
-    """Decode a message with a protocol's `decoder`. Raises Refused if it is malformed or violates the protocol."""
+    """Decode a message with a protocol's `decoder`.
+
+    Raises RequestRefused if it is malformed or violates the protocol.
+    """
     try:
         message = decoder.decode(data)
     except msgspec.MsgspecError as error:
-        raise Refused(f"not a consensus message: {error}") from None
+        raise RequestRefused(f"not a consensus message: {error}") from None
     if (append := message.append) is not None:
         index = append.prev_index
         term = append.prev_term
         for entry in append.entries:
             if entry.index != index + 1 or not term <= entry.term <= append.term:
-                raise Refused(f"not a consensus message: entry {entry} cannot follow {term}/{index}")
+                raise RequestRefused(f"not a consensus message: entry {entry} cannot follow {term}/{index}")
             index = entry.index
             term = entry.term
     return message

@@ -19,7 +19,7 @@ from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, UNREADABLE, count_file
@@ -83,7 +83,7 @@ class BadRecords:
         return self.calls.setdefault(policy.name, CallCounts(are_kept=policy.on_error == "keep"))
 
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
-        """Add a record that cannot be parsed. Raises Fatal if there are too many bad records."""
+        """Add a record that cannot be parsed. Raises NonRetryableError if there are too many bad records."""
         if self.is_repeated_read:
             return
 
@@ -93,7 +93,7 @@ class BadRecords:
             self._keep(position, text, function="", reason=reason)
 
     def failed(self, policy: ErrorPolicy, position: RecordPosition | None, record: object, reason: str) -> None:
-        """Add a record for which a function raised. Raises Fatal if there are too many bad records."""
+        """Add a record for which a function raised. Raises NonRetryableError if there are too many bad records."""
         counts = self.calls_of(policy)
         counts.failed += 1
         counts.reason = counts.reason or " ".join(reason[:TEXT_CHARS_MAX].split())
@@ -110,7 +110,7 @@ class BadRecords:
             print(f"jobrunner: skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
         if 0 < self.plan.count_max < count:
             problem = f"more than input.bad_records_max = {self.plan.count_max} bad records"
-            raise Fatal(
+            raise NonRetryableError(
                 f"{problem}; the last one is {_describe_position(position)}: {reason}", has_too_many_bad_records=True
             )
 

@@ -45,7 +45,7 @@ BUILT_IN = {
     "warc": "jobrunner.connectors.warc.format:Warc",
     "lines": "jobrunner.data.formats.textual.text:Lines",
     "hadoop": "jobrunner.data.formats.textual.text:HadoopText",
-    "records": "jobrunner.data.formats.binary.fixed_length:Records",
+    "records": "jobrunner.data.formats.binary.fixed_length:FixedLength",
     "sequence": "jobrunner.connectors.sequence_file:SequenceFile",
     "files": "jobrunner.data.formats.binary.whole_files:Files",
     "delta": "jobrunner.connectors.delta.format:Delta",

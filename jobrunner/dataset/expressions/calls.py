@@ -19,7 +19,7 @@ from jobrunner.dataset.expressions.frames import check_row_order, column_in, to_
 from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_HINT, UserFunction
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 _CALLS_PER_REPORT_MAX = 64  # The maximum number of calls between two progress reports.
 
@@ -61,7 +61,10 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
 def call_for_columns(
     function: UserFunction, columns: Sequence[pa.Array], length: int, data_type: pa.DataType, batch_format: str
 ) -> pa.Array:
-    """Call a function once with whole columns, and return its column as `data_type`. Raises Fatal for a bad result."""
+    """Call a function once with whole columns, and return its column as `data_type`.
+
+    Raises NonRetryableError for a bad result.
+    """
     named = {f"column_{position}": repeated(column, length) for position, column in enumerate(columns)}
     table = to_batch_format(batch_of(named, length), batch_format, method="apply")
 
@@ -71,7 +74,9 @@ def call_for_columns(
 
     result = column_in(returned, data_type)
     if len(result) != length:
-        raise Fatal(f"apply: the function must return one value for each of {length} rows, but gave {len(result)}")
+        raise NonRetryableError(
+            f"apply: the function must return one value for each of {length} rows, but gave {len(result)}"
+        )
 
     with suppress(OutsideTask):
         task().progress()

@@ -1,13 +1,13 @@
 """The errors of expressions."""
 
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 
 
 class ExpressionError(SpecError):
     """An expression is malformed, or does not fit the names or types of the columns."""
 
 
-class RowError(Fatal):
+class RowError(NonRetryableError):
     """An expression has no value for a row, as after an overflow. `row` is the index of the row in its batch."""
 
     row: int

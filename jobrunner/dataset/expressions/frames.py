@@ -30,7 +30,7 @@ from jobrunner.data.columns.types import (
     value_type,
 )
 from jobrunner.data.formats.values.data_frames import table_of_frame
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -50,7 +50,7 @@ def to_batch_format(batch: pa.RecordBatch | pa.Table, batch_format: str, *, meth
         # An Enum would need the same categories in every batch, which separate files do not promise.
         for field in table.schema:
             if contains_type(field.type, is_ordered_categorical):
-                raise Fatal(
+                raise NonRetryableError(
                     f"{method}: Polars would ignore the order of the categories of {field.name!r}; cast() that column "
                     "to text first, and to a pl.Enum in the function"
                 )
@@ -59,7 +59,7 @@ def to_batch_format(batch: pa.RecordBatch | pa.Table, batch_format: str, *, meth
     try:
         return {name: _to_numpy(as_array(table[name])) for name in table.column_names}
     except (ValueError, OverflowError) as error:
-        raise Fatal(f"{method}: {error}; drop() or cast() that column first") from None
+        raise NonRetryableError(f"{method}: {error}; drop() or cast() that column first") from None
 
 
 def to_frame(table: pa.Table) -> "pd.DataFrame":
@@ -73,7 +73,7 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
             if has_objects or _has_nested_times(column.type):
                 frame.isetitem(position, _object_array(column))
     except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
-        raise Fatal(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
+        raise NonRetryableError(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
     for position, column in enumerate(table.columns):
         if pa.types.is_integer(column.type) and column.null_count:
             dtype = str(column.type).replace("uint", "UInt").replace("int", "Int")
@@ -124,7 +124,9 @@ def _loses_values(column: pa.Array) -> bool:
 
 
 def batches_in(result: object, schema: pa.Schema | None, *, method: str = "map_batches") -> Iterator[pa.RecordBatch]:
-    """Yield a function's result as batches. They are copies, because the function may reuse its memory. Raises Fatal.
+    """Yield a function's result as batches.
+
+    They are copies, because the function may reuse its memory. Raises NonRetryableError.
 
     Python objects in the result are converted to the types of a declared `schema`.
     """
@@ -132,30 +134,35 @@ def batches_in(result: object, schema: pa.Schema | None, *, method: str = "map_b
     try:
         batches = _as_batches(result, types)
     except (ColumnTypeError, pa.ArrowException) as error:
-        raise Fatal(f"{method}: the function returned a {type(result).__name__} that is not a table: {error}") from None
-    except Fatal as error:
-        raise Fatal(f"{method}: {error.message}") from None
+        raise NonRetryableError(
+            f"{method}: the function returned a {type(result).__name__} that is not a table: {error}"
+        ) from None
+    except NonRetryableError as error:
+        raise NonRetryableError(f"{method}: {error.message}") from None
     for batch in batches:
         names = batch.schema.names
         if len(set(names)) < len(names):
-            raise Fatal(f"{method}: the function returned columns with the same name: {names}; rename one")
+            raise NonRetryableError(f"{method}: the function returned columns with the same name: {names}; rename one")
         if len(batch):
             yield copy_if_table(conform_batch(batch, plain_schema(batch.schema)))
 
 
 def column_in(result: object, data_type: pa.DataType) -> pa.Array:
-    """Return a copy of the column that the function of `apply` has returned, as `data_type`. Raises Fatal."""
+    """Return a copy of the column that the function of `apply` has returned, as `data_type`.
+
+    Raises NonRetryableError.
+    """
     pandas = sys.modules.get("pandas")
     try:
         if pandas is not None and isinstance(result, pandas.Series):
             result = table_of_frame(result.reset_index(drop=True).to_frame("result"), {"result": data_type})["result"]
         return pa.concat_arrays([conform(in_plain_layout(_column("result", result, data_type)), data_type)])
     except (ColumnTypeError, pa.ArrowException) as error:
-        raise Fatal(f"apply: the result does not fit type={data_type}: {error}") from None
+        raise NonRetryableError(f"apply: the result does not fit type={data_type}: {error}") from None
 
 
 def check_row_order(result: object) -> None:
-    """Raise Fatal for a pandas series that has the labels of its input in another order.
+    """Raise NonRetryableError for a pandas series that has the labels of its input in another order.
 
     pandas would align it by label, but after a lookup such as `prices.loc[ids]`, only the positions are right.
     """
@@ -170,7 +177,7 @@ def check_row_order(result: object) -> None:
         return
 
     if np.array_equal(labels.sort_values(), np.arange(len(labels))):
-        raise Fatal(
+        raise NonRetryableError(
             "apply: the index of the returned series has the rows in another order; add .sort_index(level=-1) to "
             "match them by label, or .reset_index(drop=True) to match them by position"
         )
@@ -190,7 +197,7 @@ def _as_batches(result: object, types: Mapping[str, pa.DataType]) -> Iterable[pa
     elif hasattr(result, "__arrow_c_stream__"):
         batches = pa.RecordBatchReader.from_stream(result)
     else:
-        raise Fatal(
+        raise NonRetryableError(
             f"the function returned a {type(result).__name__}, expected a pyarrow table or batch, a data "
             "frame, a dict of arrays, or None"
         )
@@ -201,7 +208,7 @@ def _batch_of_arrays(arrays: Mapping[object, object], types: Mapping[str, pa.Dat
     columns = {str(name): _column(str(name), values, types.get(str(name))) for name, values in arrays.items()}
     lengths = {name: len(column) for name, column in columns.items()}
     if len(set(lengths.values())) > 1:
-        raise Fatal(f"the function returned arrays of different lengths: {lengths}")
+        raise NonRetryableError(f"the function returned arrays of different lengths: {lengths}")
     return batch_of(columns, max(lengths.values(), default=0))
 
 
@@ -222,7 +229,9 @@ def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.
         return _combined(pa.chunked_array(values))
     if isinstance(values, list | tuple) or (isinstance(values, np.ndarray) and values.ndim):
         return column_of(list(values), target, name)
-    raise Fatal(f"the function returned {values!r:.200} for the column {name!r}, expected an array or a list")
+    raise NonRetryableError(
+        f"the function returned {values!r:.200} for the column {name!r}, expected an array or a list"
+    )
 
 
 def _combined(column: pa.ChunkedArray) -> pa.Array:

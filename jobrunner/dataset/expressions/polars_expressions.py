@@ -24,7 +24,7 @@ from jobrunner.dataset.expressions.arrays import convert_rows, to_plain
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch
 from jobrunner.dataset.expressions.tree import POLARS, Column, Expression, FunctionCall, Literal
 from jobrunner.support.error_text import shorten
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 from jobrunner.support.expression_advice import NEEDS_SCHEMA, several_rows_advice
 from jobrunner.support.extras import REQUIREMENTS, Extra, install_command
 from jobrunner.support.system.imports import LazyModule
@@ -110,7 +110,7 @@ class PolarsFunction(msgspec.Struct, frozen=True):
     def _expression(self) -> pl.Expr:
         Extra("polars", ("polars",)).require("a Polars expression", where="on this worker")
         if _version() != self.version:
-            raise Fatal(
+            raise NonRetryableError(
                 f"the expression was built with Polars {self.version}, but a worker has Polars {_version()}; "
                 f'install the same version there, or pass requirements=["polars=={self.version}"]'
             )

@@ -27,7 +27,7 @@ from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, Transac
 from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import nodes
-from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
+from jobrunner.dataset.checks import BatchFindings, BatchRowCounter, CheckVerdict, RecordCounter, RecordFindings
 from jobrunner.dataset.materialized import EncodeBatches, EncodeRecords, StoreFields
 from jobrunner.dataset.nodes import joins_of, output_of
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
@@ -124,7 +124,7 @@ def compile_plan(
     if table_columns is not None:
         branches = with_known_types(branches, plan, existing=table_columns)
     if counts_rows:
-        branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
+        branches = [branch.then(BatchRowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
 
     if rule is not None:
         if schema is not None:

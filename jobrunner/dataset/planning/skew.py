@@ -18,7 +18,7 @@ from jobrunner.dataset.nodes import AggregateNode, WindowNode
 from jobrunner.dataset.plan import Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.engine.functions.reducers import Distinct
+from jobrunner.engine.functions.reducers import CountDistinct
 
 
 def bound_ranks(plan: ResolvedPlan) -> ResolvedPlan:
@@ -120,7 +120,7 @@ def divide_distinct_counts(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _counts_distinct(node: AggregateNode) -> bool:
-    return any(type(reducer) is Distinct for reducer in node.reducers.values())
+    return any(type(reducer) is CountDistinct for reducer in node.reducers.values())
 
 
 def _windows(plan: ResolvedPlan) -> list[WindowNode]:

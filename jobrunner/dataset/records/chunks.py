@@ -63,7 +63,7 @@ class Chunk(msgspec.Struct):
         return not (self.computed and self.are_dicts) or any(self.records)
 
     def column(self, name: str, reader: FieldReader) -> MixedColumn:
-        """Return a field, and let `reader` report whether any record has it. Raises Fatal."""
+        """Return a field, and let `reader` report whether any record has it. Raises NonRetryableError."""
         if self.computed and name in reader.unseen:
             # No earlier record of this task had the field.
             reader.field(self.records[0] | self.computed, name)
@@ -143,7 +143,7 @@ class Chunk(msgspec.Struct):
         return pickled(records) if NoneType in map(type, records) else packed(records)
 
     def rows(self) -> list[Any]:
-        """Return the records with their computed fields. Raises Fatal."""
+        """Return the records with their computed fields. Raises NonRetryableError."""
         if not self.computed:
             return self.records
         rows = list(map(dict.copy, self.records))

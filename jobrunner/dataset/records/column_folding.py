@@ -227,7 +227,7 @@ def _fold_in_arrow(state: AggregateField, column: MixedColumn, groups: Groups) -
 
 
 def _fold_in_python(state: AggregateField, column: MixedColumn, groups: Groups, keys: Sequence[object]) -> MixedColumn:
-    """Fold each group with the aggregate's own methods. Raises Fatal."""
+    """Fold each group with the aggregate's own methods. Raises NonRetryableError."""
     fold = state.fold
     in_group_order = iter(column.take(np.argsort(groups.ids, kind="stable")).values())
     results: list[Any] = []

@@ -23,7 +23,7 @@ from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.records.float_marks import marked_items
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 if TYPE_CHECKING:
     from jobrunner.dataset.records.chunks import Chunk
@@ -110,7 +110,7 @@ class ProjectFields(Projector, frozen=True):
         return replace(chunk, records=rows, computed={}, extracted=cache)
 
     def _reshaped(self, row: Fields) -> Fields:
-        """Apply `drop`, `rename` or `unnest`. Raises Fatal."""
+        """Apply `drop`, `rename` or `unnest`. Raises NonRetryableError."""
         projection = self.projection
         if projection.renamed:
             new_names: Mapping[Any, str] = projection.renamed
@@ -126,13 +126,16 @@ class ProjectFields(Projector, frozen=True):
                 self._refuse_clash(row, added=members, removed=projection.unnested)
                 result |= members
             elif value is not None and not is_missing(value):
-                raise blame(Fatal(f"{self.method}: the field {name!r} must be a dict or None, not {value!r:.200}"), row)
+                raise blame(
+                    NonRetryableError(f"{self.method}: the field {name!r} must be a dict or None, not {value!r:.200}"),
+                    row,
+                )
         return result
 
     def _refuse_clash(self, row: Fields, *, added: Iterable[object], removed: Container[object]) -> None:
         for name in added:
             if name in row and name not in removed:
-                raise blame(Fatal(f"{self.method}: {self.projection.describe_clash(name)}"), row)
+                raise blame(NonRetryableError(f"{self.method}: {self.projection.describe_clash(name)}"), row)
 
 
 class Where(Operator, frozen=True):
@@ -167,7 +170,7 @@ class Where(Operator, frozen=True):
         # The name of NumPy's boolean depends on its version.
         if type(result).__name__ not in ("bool", "bool_"):
             problem = f"{self.condition} must be a boolean or None, not {result!r:.200} of type {type(result).__name__}"
-            raise chunk.blame(Fatal(f"{self.method}: {problem}; write a comparison"), row)
+            raise chunk.blame(NonRetryableError(f"{self.method}: {problem}; write a comparison"), row)
         return bool(result)
 
 
@@ -231,9 +234,11 @@ class Explode(Operator, frozen=True):
         items: Iterable[object] = value
         return marked_items(items) if self.marks_floats else items
 
-    def _not_a_list_error(self, value: object) -> Fatal:
+    def _not_a_list_error(self, value: object) -> NonRetryableError:
         shown = f"{value!r:.200} of type {type(value).__name__}"
-        return Fatal(f"{self.method}: the field {self.name!r} must be a list, a tuple, an array or None, not {shown}")
+        return NonRetryableError(
+            f"{self.method}: the field {self.name!r} must be a list, a tuple, an array or None, not {shown}"
+        )
 
 
 class CopyRecords(Operator, frozen=True):
@@ -272,7 +277,7 @@ class JsonToOutput(ChunksToOutput, frozen=True):
 
 
 def with_dicts(chunk: "Chunk", method: str) -> "Chunk":
-    """Convert the records of a chunk to dicts. Raises Fatal if one is not a row."""
+    """Convert the records of a chunk to dicts. Raises NonRetryableError if one is not a row."""
     if chunk.are_dicts:
         return chunk
 
@@ -281,13 +286,16 @@ def with_dicts(chunk: "Chunk", method: str) -> "Chunk":
 
 
 def checked_rows(records: Iterator[object], method: str, names: Sequence[str] = ()) -> Iterator[Fields]:
-    """Yield the fields of each record, and report which of `names` occur. Raises Fatal if a record is not a row."""
+    """Yield the fields of each record, and report which of `names` occur.
+
+    Raises NonRetryableError if a record is not a row.
+    """
     reader = FieldReader(method, names)
     for record in records:
         row = as_row(record)
         if row is None:
             problem = f"a record of type {type(record).__name__} is not a dict, a dataclass or a pydantic model"
-            raise blame(Fatal(f"{method}: {problem}; convert it with map()"), record)
+            raise blame(NonRetryableError(f"{method}: {problem}; convert it with map()"), record)
         if reader.unseen:
             for name in names:
                 reader.field(row, name)

@@ -16,7 +16,7 @@ from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.dataset.records.folds import Partials, fold_of
 from jobrunner.dataset.records.grouping import Aggregation
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.reducers import Count, Distinct
+from jobrunner.engine.functions.reducers import Count, CountDistinct
 from jobrunner.engine.functions.traits import user_functions
 
 _BUCKETS = 1_024
@@ -27,7 +27,7 @@ _OTHER_REDUCERS = (-1, 0)
 
 
 def _positions(aggregation: Aggregation) -> list[int]:
-    return [position for position, result in enumerate(aggregation.results) if type(result.reducer) is Distinct]
+    return [position for position, result in enumerate(aggregation.results) if type(result.reducer) is CountDistinct]
 
 
 class ByValueBucket(Operator, frozen=True):
@@ -79,7 +79,7 @@ class CountBuckets(Operator, frozen=True):
     reducer_count: int
 
     def run(self, items: Iterator[Group]) -> Iterator[Pair]:
-        fold = fold_of(Distinct())
+        fold = fold_of(CountDistinct())
         counts = Counter[int]()
         for key, states in items:
             if key == _OTHER_REDUCERS:

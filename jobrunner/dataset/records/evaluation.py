@@ -27,7 +27,7 @@ from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, Va
 from jobrunner.dataset.records.pruned_columns import PrunedColumn
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 
 class ChunkEvaluator:
@@ -87,7 +87,7 @@ class ChunkEvaluator:
         return Column(name)
 
     def evaluate(self, chunk: Chunk) -> list[MixedColumn]:
-        """Return a column for each expression. A bare field is not converted to Arrow. Raises Fatal."""
+        """Return a column for each expression. A bare field is not converted to Arrow. Raises NonRetryableError."""
         columns = {name: chunk.column(name, self._fields) for name in self._names}
         for (parent, field), (name, reader) in self._nested.items():
             columns[name] = _nested_column(columns[parent], field, reader)
@@ -108,7 +108,7 @@ class ChunkEvaluator:
             return column.in_arrow(name)
         except ColumnTypeError as error:
             fix = "an expression needs values that Arrow can hold, so use map() or filter(fn)"
-            raise chunk.blame(Fatal(f"{self._method}: {error}; {fix}"), error.row) from None
+            raise chunk.blame(NonRetryableError(f"{self._method}: {error}; {fix}"), error.row) from None
 
     def _evaluate_by_type(
         self, inputs: dict[str, ArrowColumn], chunk: Chunk, *, untyped_nulls: set[str]
@@ -128,7 +128,7 @@ class ChunkEvaluator:
                 # The conflicting types may occur in different rows.
                 if not untyped_nulls.issuperset(inputs):
                     return self._evaluate_by_type(inputs, chunk, untyped_nulls=set(inputs))
-                raise chunk.blame(Fatal(f"{self._method}: {error}"), rows[0]) from None
+                raise chunk.blame(NonRetryableError(f"{self._method}: {error}"), rows[0]) from None
         return results
 
 

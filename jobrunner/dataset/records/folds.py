@@ -20,7 +20,7 @@ from jobrunner.dataset.keys import are_canonical, as_shuffle_key, with_fixed_off
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.context import task
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.system.imports import LazyModule
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class AggregateField(msgspec.Struct, frozen=True):
     keeps_none: bool  # Whether the reducer receives None values, which are otherwise skipped.
 
     def merged(self, key: object, left: tuple[object, ...], right: tuple[object, ...]) -> tuple[object, ...]:
-        """Merge this reducer's items of two `Partials`. Raises Fatal."""
+        """Merge this reducer's items of two `Partials`. Raises NonRetryableError."""
         if not left or not right:
             return left or right
         try:
@@ -62,7 +62,7 @@ class AggregateField(msgspec.Struct, frozen=True):
         except self.fold.value_errors as error:
             raise self.value_error(key, right[0], error) from None
 
-    def value_error(self, key: object, value: object, error: Exception) -> Fatal:
+    def value_error(self, key: object, value: object, error: Exception) -> NonRetryableError:
         kind = type(self.reducer).__name__
         fix = ""
         is_name = self.field.startswith(("'", '"'))
@@ -72,7 +72,7 @@ class AggregateField(msgspec.Struct, frozen=True):
             example = next(iter(row), "x")
             fix = f'; name a field, as in {kind}(field="{example}")'
         shown = f"{value!r:.200} of type {type(value).__name__}, in the group {with_original_zones(key)!r:.200}"
-        return Fatal(f"aggregate: {self.name}={kind}({self.field}) cannot take {shown}: {error}{fix}")
+        return NonRetryableError(f"aggregate: {self.name}={kind}({self.field}) cannot take {shown}: {error}{fix}")
 
 
 def _takes_text(reducer: Aggregate) -> bool:
@@ -91,7 +91,7 @@ def fold_of(reducer: Aggregate) -> Aggregate:
         reducers.Max: _InstantMax,
         reducers.TopK: _InstantTopK,
         reducers.Quantile: _SpillingQuantile,
-        reducers.Distinct: _SpillingDistinct,
+        reducers.CountDistinct: _SpillingDistinct,
     }
     variant = variants.get(type(reducer))
     return reducer if variant is None else variant(**vars(reducer))
@@ -192,10 +192,10 @@ def _select_in_file(file: IO[bytes], ranks: list[int]) -> Iterator[float]:
         start += len(batch)
 
 
-# --- Distinct --------------------------------------------------------------------------------------------------------
+# --- CountDistinct ----------------------------------------------------------------------------------------------------
 
 
-class _SpillingDistinct(reducers.Distinct):
+class _SpillingDistinct(reducers.CountDistinct):
     """A state is a list of encoded values, because a pickled set differs between processes."""
 
     def fold_values(self, values: list[object]) -> list[bytes]:

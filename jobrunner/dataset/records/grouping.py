@@ -33,7 +33,7 @@ from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.traits import FunctionTraits, user_functions
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_VALUES = 2_048
@@ -111,7 +111,9 @@ class MapGroups(operators.Apply, frozen=True):
 
     def items_in(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
-            raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
+            raise NonRetryableError(
+                f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list"
+            )
 
         # `TimedCalls` wraps a generator in a chain.
         if isinstance(result, GeneratorType | chain):
@@ -134,7 +136,10 @@ def is_table(result: object) -> bool:
 
 
 def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> Iterator[bytes]:
-    """Yield the pickled records of a group, a few at a time. Raises Fatal if their keys mix text and numbers."""
+    """Yield the pickled records of a group, a few at a time.
+
+    Raises NonRetryableError if their keys mix text and numbers.
+    """
     seen_bits = set[int]()
     while chunk := list(islice(values, _CHUNK_RECORDS)):
         _, pickles, bits = zip(*chunk, strict=True)
@@ -348,7 +353,7 @@ class Aggregation(msgspec.Struct, frozen=True):
             yield self.gather(key, chunk)
 
     def gather(self, key: object, values: list[Any]) -> Partials:
-        """Return the partial results for values from `Project`. Raises Fatal."""
+        """Return the partial results for values from `Project`. Raises NonRetryableError."""
         partials = Partials()
         for result in self.results:
             column = values
@@ -368,7 +373,7 @@ class Aggregation(msgspec.Struct, frozen=True):
         return partials
 
     def merge(self, key: object, left: Partials, right: Partials) -> None:
-        """Add `right` to `left`. Raises Fatal."""
+        """Add `right` to `left`. Raises NonRetryableError."""
         for number, result in enumerate(self.results):
             left[number] = result.merged(key, left[number], right[number])
 

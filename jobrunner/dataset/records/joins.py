@@ -29,7 +29,7 @@ from jobrunner.dataset.tables.exchange import KEY
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin
 from jobrunner.dataset.tables.packing import unpacked
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 
 def packed_join(spec: JoinSpec, *, left_numbers: Sequence[str] = (), right_numbers: Sequence[str] = ()) -> HashJoin:
@@ -54,7 +54,7 @@ class UnpackJoined(Operator, frozen=True):
         left, right = summaries(self.summary_edge)
         for _, message, is_disproved in type_errors(self.spec, left.key_families, right.key_families):
             if not is_disproved:
-                raise Fatal(message)
+                raise NonRetryableError(message)
 
         merger = _Merger(self.spec, left, right, self.used_fields)
         add_known_fields(left.known, merger.added_known)
@@ -108,7 +108,10 @@ def _check_types(spec: JoinSpec, left: set[KeyFamily], *, right: set[KeyFamily])
 
 
 class _Merger:
-    """Builds the output records of a join from left and right records. Raises Fatal if field names clash."""
+    """Builds the output records of a join from left and right records.
+
+    Raises NonRetryableError if field names clash.
+    """
 
     def __init__(self, spec: JoinSpec, left: Summary, right: Summary, used_fields: Sequence[str] | None) -> None:
         if spec.is_semi_or_anti:
@@ -214,19 +217,24 @@ class _Merger:
     def merged(self, row: Fields, added: Fields) -> Fields:
         if not self.added_names.isdisjoint(row):
             clashes = [name for name in self._right_nulls if name in row]
-            raise Fatal(f"{self._name}: {describe_clashes(clashes)}")
+            raise NonRetryableError(f"{self._name}: {describe_clashes(clashes)}")
         return row | added
 
 
 def _suffixed_names(spec: JoinSpec, left: Summary, right: Summary) -> dict[object, str]:
-    """Return the new names of the right fields that clash with left fields. Raises Fatal if a clash remains."""
+    """Return the new names of the right fields that clash with left fields.
+
+    Raises NonRetryableError if a clash remains.
+    """
     shared_keys = spec.shared_keys
     clashes = [name for name in right.fields if name in left.fields and name not in shared_keys]
     certain_clashes = [name for name in clashes if left.known[name] and right.known[name]]
     if certain_clashes and spec.suffix is None:
-        raise Fatal(f"{spec.name}: {describe_clashes(certain_clashes)}")
+        raise NonRetryableError(f"{spec.name}: {describe_clashes(certain_clashes)}")
     renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
     taken = [name for name in renames.values() if name in left.fields or name in right.fields]
     if taken:
-        raise Fatal(f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another")
+        raise NonRetryableError(
+            f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another"
+        )
     return renames

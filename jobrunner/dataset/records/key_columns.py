@@ -38,7 +38,7 @@ class ChunkKeys:
         self._steps = Steps()
 
     def read(self, chunk: Chunk) -> Sequence[Any]:
-        """Return the `canonical` key of each record. Raises Fatal, and any error of a key function."""
+        """Return the `canonical` key of each record. Raises NonRetryableError, and any error of a key function."""
         keys: Sequence[object]
         if self._key.function is not None:
             records = chain.from_iterable(self._reader.runs(chunk.replay(self._steps)))

@@ -11,7 +11,7 @@ from typing import Any
 
 from jobrunner.dataset.plan import JoinSpec, Key
 from jobrunner.support.dates import Standard
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # The position in a tuple key (-1 for a scalar key), and the `_family_of` the value there.
 KeyFamily = tuple[int, str]
@@ -123,4 +123,4 @@ def _mixed_key_errors(method: str, *sides: tuple[Key, set[KeyFamily]]) -> Iterat
 
 def check_families(method: str, key: Key, families: set[KeyFamily]) -> None:
     for message in _mixed_key_errors(method, (key, families)):
-        raise Fatal(message)
+        raise NonRetryableError(message)

@@ -13,7 +13,7 @@ from jobrunner.dataset.plan import Key
 from jobrunner.dataset.records.float_marks import on_unmarked_records
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
 from jobrunner.engine.runtime.user_code import Steps
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 
 def keyed_records(key_spec: Key, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
@@ -89,7 +89,7 @@ class KeyReader:
     def recover(self, record: object, error: Exception) -> Any:
         """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
         key = self._key
-        if key.function is not None or isinstance(error, Fatal):
+        if key.function is not None or isinstance(error, NonRetryableError):
             raise blame(error, record)
         result = self._read_any(record)
         if not self._fields.unseen:
@@ -120,7 +120,9 @@ class KeyReader:
 def _prepare_key_function(key: Key) -> UserFunction:
     function = prepare_callable(key.function, "key")
     if function.setup is not None or function.close is not None:
-        raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")
+        raise NonRetryableError(
+            f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first"
+        )
     if key.mark_depth:
         return replace(function, call=on_unmarked_records(function.call, key.mark_depth))
     return function

@@ -30,7 +30,7 @@ from jobrunner.dataset.records.float_marks import (
     on_unmarked_records,
     unmarked_record,
 )
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 
 class MarkFloats(Operator, frozen=True):
@@ -91,7 +91,9 @@ class CheckZones(Operator, frozen=True):
     def _check(self, record: object, name: str, zone: str, *, found: str) -> None:
         if found != zone and {found, zone} != {"UTC", "+00:00"}:
             problem = f"{name!r} has the time zone {zone} on one side, and {found} on a side without a schema"
-            raise blame(Fatal(f"{self.method}: {problem}; cast() both to one zone, or declare a schema"), record)
+            raise blame(
+                NonRetryableError(f"{self.method}: {problem}; cast() both to one zone, or declare a schema"), record
+            )
 
 
 class MixedInColumn(NamedTuple):
@@ -144,7 +146,7 @@ class ToKnownTypes(Operator, frozen=True):
                 # A join gives pairs if the records of its other side are not rows.
                 yield from value_batches.batches_of(copies.records())
             except arrow_types.ColumnTypeError as error:
-                raise Fatal(f"write: {error}") from None
+                raise NonRetryableError(f"write: {error}") from None
 
     def _columns(self, fields: dict[str, list[Any]]) -> dict[str, "pa.Array"]:
         columns = {name: self._column(name, fields[name]) for name in fields}

@@ -39,7 +39,7 @@ from jobrunner.dataset.records.float_marks import float32_paths, marked_at
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
 from jobrunner.dataset.tables.packing import PLAIN_TYPES, has_inferred_type, packed, plain_array, unpacked
 from jobrunner.support.dates import Standard
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 Part = tuple[Integers, pa.Array]  # Ascending row indices, and the values of those rows.
 
@@ -66,7 +66,7 @@ class MixedColumn(ABC):
 
     @abstractmethod
     def values(self) -> list[Any]:
-        """Return the Python values. Raises Fatal for a value that Python cannot hold."""
+        """Return the Python values. Raises NonRetryableError for a value that Python cannot hold."""
 
     @abstractmethod
     def in_arrow(self, name: str) -> "ArrowColumn":
@@ -89,7 +89,7 @@ class MixedColumn(ABC):
         return ValueColumn(list(map(self.values().__getitem__, rows.tolist())))
 
     def packed(self) -> pa.Array:
-        """Return the values as a packed column. Raises Fatal, BadValue."""
+        """Return the values as a packed column. Raises NonRetryableError, BadValue."""
         array = self.simple_array()
         return array if array is not None and array.type in PLAIN_TYPES else packed(self.values())
 
@@ -216,7 +216,7 @@ class ArrowColumn(MixedColumn):
         try:
             lists = list(map(python_values, self._arrays))
         except NoPythonValue as error:
-            raise Fatal(f"{error}; cast() it, or declare a schema") from None
+            raise NonRetryableError(f"{error}; cast() it, or declare a schema") from None
 
         if len(lists) == 1:
             return lists[0]

@@ -47,7 +47,7 @@ from jobrunner.dataset.tables.windows import (
 )
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.reducers import Count
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 from jobrunner.support.system.imports import pc
 
 ORDER = f"{HIDDEN_PREFIX}order"
@@ -98,7 +98,7 @@ class Summary(msgspec.Struct):
     def add_fields(self, names: Iterable[object]) -> None:
         self.fields.update(dict.fromkeys(names))
         if len(self.fields) > FIELDS_MAX:
-            raise Fatal(
+            raise NonRetryableError(
                 f"join: the rows have more than {FIELDS_MAX} different field names; nest such data in one field"
             )
 
@@ -166,7 +166,7 @@ class Pack(Operator, frozen=True):
 
         for chunk in chain.from_iterable(map(Chunk.pieces, items)):
             if self.needs_dicts and not chunk.are_dicts:
-                raise Fatal(
+                raise NonRetryableError(
                     "filter: a window would turn these records into dicts; if that is fine, add it as a column with "
                     "with_columns(), and filter on that"
                 )
@@ -303,9 +303,9 @@ class PackedWindow(OnBatches, frozen=True):
             source_type = self._common_type(list(summary.argument_types))
             yield from self._apply(packed_window_operator(window, self.name, source_type), items, source_type)
         except ColumnTypeError as error:
-            raise Fatal(f"{window}: {error.reason or error}") from None
+            raise NonRetryableError(f"{window}: {error.reason or error}") from None
         except SpecError as error:
-            raise Fatal(str(error)) from None
+            raise NonRetryableError(str(error)) from None
 
     def _apply(
         self, operator: WindowOperator, items: Iterator[pa.RecordBatch], source_type: pa.DataType

@@ -5,9 +5,9 @@
 To *fold* rows is to reduce them to one row per group. A reducer has one or two *states*, such as the sum and the count
 of a mean. States are columns of partial results, which can be folded again.
 
-`Distinct` and `Quantile` need all values of a group, so their values cross the shuffle in separate batches. The reduce
-task turns these into states in bounded memory, however large a group is: `Distinct` by removing duplicates, and
-`Quantile` by sorting. To divide the values of a distinct count among tasks, another shuffle comes first:
+`CountDistinct` and `Quantile` need all values of a group, so their values cross the shuffle in separate batches. The
+reduce task turns these into states in bounded memory, however large a group is: `CountDistinct` by removing duplicates,
+and `Quantile` by sorting. To divide the values of a distinct count among tasks, another shuffle comes first:
 
     rows ─► FoldRows ─► ByKeyAndValue ─► shuffle ─► CountValues ─► ByHash ─► shuffle ─► MergeGroups
 """
@@ -69,7 +69,7 @@ from jobrunner.dataset.tables.sorting import sorted_batches, with_group_starts
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.context import StoredBatches, task
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", "distinct", "quantile"]
 Floats = npt.NDArray[np.float64]
@@ -174,7 +174,7 @@ KERNELS: dict[type[Aggregate], ColumnKernel] = {
     reducers.First: ColumnKernel("first"),
     reducers.Collect: ColumnKernel("list"),
     reducers.TopK: ColumnKernel("top", parameter="count"),
-    reducers.Distinct: ColumnKernel("distinct"),
+    reducers.CountDistinct: ColumnKernel("distinct"),
     reducers.Quantile: ColumnKernel("quantile", parameter="q"),
 }
 
@@ -330,7 +330,7 @@ class _PartialsBuffer:
 
 
 class FoldRows(OnBatches, frozen=True):
-    """Pre-aggregate rows before the shuffle. For `Distinct` and `Quantile`, also emit batches of the values."""
+    """Pre-aggregate rows before the shuffle. For `CountDistinct` and `Quantile`, also emit batches of the values."""
 
     grouping: GroupingSpec
 
@@ -493,7 +493,7 @@ class MergeGroups(Operator, frozen=True):
 
 
 def result_rows(groups: pa.RecordBatch, key_names: Sequence[str], results: Sequence[ResultColumn]) -> pa.RecordBatch:
-    """Return the keys and the results of completely folded groups. Raises Fatal if a sum overflows."""
+    """Return the keys and the results of completely folded groups. Raises NonRetryableError if a sum overflows."""
     keys = select_columns(groups, key_names)
     columns = columns_of(keys)
     for result in results:
@@ -503,7 +503,7 @@ def result_rows(groups: pa.RecordBatch, key_names: Sequence[str], results: Seque
             total = Decimal(f"{error.unscaled}e{-result.state.type.scale}")
             key = shown_row(keys, error.row)
             group = f" for the group {key}" if key else ""
-            raise Fatal(
+            raise NonRetryableError(
                 f"{result.shown} is {total}{group}, "
                 f"which overflows {result.type}; cast the values to a decimal with fewer places, or to float64"
             ) from None

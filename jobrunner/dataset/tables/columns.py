@@ -50,7 +50,7 @@ from jobrunner.dataset.tables.batches import (
 from jobrunner.dataset.tables.keys import comparable, encoded_keys, is_comparable
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_key
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 T = TypeVar("T")
 
@@ -84,7 +84,7 @@ def _evaluate(
     try:
         return evaluator.evaluate(operands)
     except ExpressionError as error:
-        raise Fatal(error.message) from None
+        raise NonRetryableError(error.message) from None
     except RowError as error:
         failure = error.__cause__ or error
         row = shown_row(batch if columns is None else batch_of(columns, len(batch)), error.row)
@@ -151,7 +151,7 @@ class _PreparedProjection:
         try:
             results = self._projection.other_columns(columns, _struct_columns)
         except ExpressionError as error:
-            raise Fatal(f"{self._method}: {error.message}") from None
+            raise NonRetryableError(f"{self._method}: {error.message}") from None
 
         for name, expression in self._projection.computed.items():
             results[name] = columns[expression.name] if isinstance(expression, Column) else next(arrays)
@@ -182,7 +182,7 @@ class RowsWhere(operators.OnBatches, frozen=True):
                 continue
             if results.type != pa.bool_():
                 if not is_condition(results.type):
-                    raise Fatal(f"{self.method}: {not_boolean_message(self.condition, results.type)}")
+                    raise NonRetryableError(f"{self.method}: {not_boolean_message(self.condition, results.type)}")
                 results = results.cast(pa.bool_())
             yield from kept_rows(batch, is_true(results), self.columns)
 
@@ -210,7 +210,7 @@ class ExplodeRows(operators.OnBatches, frozen=True):
                     yield batch
                 continue
             if not is_list(lists.type):
-                raise Fatal(f"{self.method}: {not_list_message(self.name, lists.type)}")
+                raise NonRetryableError(f"{self.method}: {not_list_message(self.name, lists.type)}")
             _, lengths = flattened(lists)
             for part in slice_to_fit_memory(batch, lengths * _ITEM_BYTES):
                 yield from self._exploded(part)
@@ -253,7 +253,7 @@ class OrderCheck(operators.OnBatches, frozen=True):
             try:
                 check_order(self.expressions, batch.schema)
             except ExpressionError as error:
-                raise Fatal(error.message) from None
+                raise NonRetryableError(error.message) from None
             yield batch
 
 
@@ -270,7 +270,7 @@ class Widen(operators.OnBatches, frozen=True):
             try:
                 yield from derived(conform_batch(batch, self.schema), batch)
             except ColumnTypeError as error:
-                raise Fatal(f"{self.method}: {error}; cast() both sides to one type") from None
+                raise NonRetryableError(f"{self.method}: {error}; cast() both sides to one type") from None
 
 
 # --- at the boundary of a Python function ----------------------------------------------------------------------------
@@ -317,7 +317,9 @@ class _FilterMask(operators.Filter, frozen=True):
 
     def items_in(self, result: object) -> Iterable[object]:
         for record in super().items_in(result):
-            raise Fatal(f"filter: setup() or close() gave {record!r:.200}, but a filter adds no rows; use flat_map()")
+            raise NonRetryableError(
+                f"filter: setup() or close() gave {record!r:.200}, but a filter adds no rows; use flat_map()"
+            )
         return ()
 
 
@@ -337,7 +339,10 @@ class FilterRows(operators.OnBatches, frozen=True):
 
 
 def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
-    """Return the rows as dicts for a filter function. Raises Fatal if it modifies a row, as changes would be lost."""
+    """Return the rows as dicts for a filter function.
+
+    Raises NonRetryableError if it modifies a row, as changes would be lost.
+    """
 
     def checked_lists() -> Iterator[tuple[pa.RecordBatch, list[dict[str, object]]]]:
         for batch in operators.small_batches(batches):
@@ -346,7 +351,9 @@ def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
             yield batch, rows
             if rows != originals:
                 changed = next(row for row, original in zip(rows, originals, strict=True) if row != original)
-                raise blame(Fatal("filter: the function has changed a row of a table; do that with map()"), changed)
+                raise blame(
+                    NonRetryableError("filter: the function has changed a row of a table; do that with map()"), changed
+                )
 
     return operators.tracked_records(checked_lists())
 
@@ -408,7 +415,7 @@ class ToBatches(operators.Operator, frozen=True):
             try:
                 yield batch_of_copies(copies, self.schema, unused=unused)
             except ColumnTypeError as error:
-                raise blame(Fatal(f"{self.method}: {error}"), copies.records()[error.row]) from None
+                raise blame(NonRetryableError(f"{self.method}: {error}"), copies.records()[error.row]) from None
 
 
 class ConformBatches(operators.OnBatches, frozen=True):
@@ -423,5 +430,5 @@ class ConformBatches(operators.OnBatches, frozen=True):
             try:
                 rows = conform(batch.to_struct_array(), row_type)
             except ColumnTypeError as error:
-                raise Fatal(f"{self.method}: {error}") from None
+                raise NonRetryableError(f"{self.method}: {error}") from None
             yield pa.RecordBatch.from_struct_array(rows)

@@ -41,7 +41,7 @@ from jobrunner.dataset.tables.hot_keys import is_uneven, note_hot_key
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 Part = tuple[int | Integers, pa.RecordBatch]  # The partition of all rows or of each row, and those rows.
 
@@ -282,7 +282,7 @@ class IndexRecords(RowNumbers, frozen=True):
 
     def with_index(self, index: object, fields: Mapping[Any, object]) -> dict[str, object]:
         if self.name in fields:
-            raise Fatal(f"with_row_index: {describe_taken_index(self.name)}")
+            raise NonRetryableError(f"with_row_index: {describe_taken_index(self.name)}")
         return {self.name: index, **fields}
 
 

@@ -35,7 +35,7 @@ from jobrunner.dataset.tables.keys import (
     stable_order,
     words_of,
 )
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # "mean" is relative to "origin", one of the group's values, to keep precision for large values that are close together.
 MOMENTS = pa.struct(dict.fromkeys(("count", "origin", "mean", "squared_deviations"), pa.float64()))
@@ -102,7 +102,7 @@ def total(column: pa.Array, groups: Groups, data_type: pa.DataType) -> pa.Array:
     is_widest = data_type.bit_width == 256 and words.shape[1] == width
     sums = _multiword_sums(_resize_words(words, width + is_widest), groups)
     if is_widest and not fit_one_word(sums[:, -2:]):
-        raise Fatal(f"aggregate: a sum overflows {data_type}; cast the values to float64")
+        raise NonRetryableError(f"aggregate: a sum overflows {data_type}; cast the values to float64")
     return array_of(sums[:, :width], data_type, has_values)
 
 

@@ -72,7 +72,7 @@ from jobrunner.dataset.tables.keys import SortKey, comparable, group_starts, is_
 from jobrunner.dataset.tables.sorting import sorted_batches
 from jobrunner.engine.functions.context import StoredBatches, dismiss, task
 from jobrunner.protocol.values import FOOTPRINT
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
@@ -113,7 +113,7 @@ def _type_errors_as_fatal() -> Iterator[None]:
     try:
         yield
     except ColumnTypeError as error:
-        raise Fatal(f"merge: {error}") from None
+        raise NonRetryableError(f"merge: {error}") from None
 
 
 def _batches_with(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -183,7 +183,7 @@ class NewBatches(NewRecords, frozen=True):
                     reader.field(columns, name)
                 sequence = columns.get(self.rule.sequence_by or "")
                 if sequence is not None and is_ordered_categorical(sequence.type):
-                    raise Fatal(f"sequence_by= cannot use {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
+                    raise NonRetryableError(f"sequence_by= cannot use {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
                 deletes = pa.nulls(len(batch))
                 if self.rule.delete_if is not None:
                     _note_delete_column(self.rule, is_found=self.rule.delete_if in columns)
@@ -220,10 +220,14 @@ def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
 def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.RecordBatch:
     if not is_condition(deletes.type):
         fix = "compute it with a comparison"
-        raise Fatal(f"delete_if= needs a column of booleans, but {rule.delete_if!r} has the type {deletes.type}; {fix}")
+        raise NonRetryableError(
+            f"delete_if= needs a column of booleans, but {rule.delete_if!r} has the type {deletes.type}; {fix}"
+        )
     for field in rows.type:
         if field.name.startswith(HIDDEN_PREFIX):
-            raise Fatal(f"merge: the column {field.name!r} starts with {HIDDEN_PREFIX!r}, which is reserved")
+            raise NonRetryableError(
+                f"merge: the column {field.name!r} starts with {HIDDEN_PREFIX!r}, which is reserved"
+            )
     with _type_errors_as_fatal():
         row_values.check_text(rows)
     batch = _comparable_rows(pa.RecordBatch.from_struct_array(rows), rule)
@@ -231,9 +235,11 @@ def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.Re
     for option, name in rule.compared_columns():
         column = columns.get(name, pa.nulls(len(batch)))
         if not is_comparable(column.type):
-            raise Fatal(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {column.type}")
+            raise NonRetryableError(
+                f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {column.type}"
+            )
         if option == "on" and column.null_count:
-            error = Fatal(f"merge: a new row has None for the key {name!r}, or lacks it; {BAD_ROW_FIX}")
+            error = NonRetryableError(f"merge: a new row has None for the key {name!r}, or lacks it; {BAD_ROW_FIX}")
             raise blame(error, shown_row(batch, int(numbers_of(column.is_null()).argmax())))
     deletes = deletes.cast(pa.bool_())
     return with_columns(batch, {_DELETES: pc.and_kleene(deletes, deletes.is_valid())})
@@ -414,7 +420,7 @@ def _check_replaceable(locations: pa.RecordBatch, files: Sequence[ScanFile]) -> 
     changed_files = numbers_of(locations.column(_FILE))[numbers_of(locations.column(_ROW)) != _KEPT_ROW]
     for file_index in np.unique(changed_files // task().stage_tasks):
         if files[file_index].deletion_vector:
-            raise Fatal(
+            raise NonRetryableError(
                 f"merge: {shown_url(files[file_index].url)} has a deletion vector, so deltalake cannot replace it; run "
                 f"REORG TABLE ... APPLY (PURGE) in Spark, or {REWRITE_FIX}"
             )
@@ -520,7 +526,7 @@ class _TieCheck:
         rule = self._rule
         if rule.sequence_by is None:
             fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
-            raise Fatal(f"merge: the key {self._key(later, 0)} occurs twice in the new rows; {fix}")
+            raise NonRetryableError(f"merge: the key {self._key(later, 0)} occurs twice in the new rows; {fix}")
         # Equal rows are harmless, as when a change is delivered twice. Between different ones, the winner would depend
         # on the order in which the input happened to be read.
         for name in later.schema.names:
@@ -528,7 +534,7 @@ class _TieCheck:
             if row is not None:
                 sequence = f"{rule.sequence_by}={shown_row(later, row).get(rule.sequence_by)!r:.100}"
                 column = {_DELETES: rule.delete_if}.get(name, name)
-                raise Fatal(
+                raise NonRetryableError(
                     f"merge: two new rows with the key {self._key(later, row)} tie at {sequence}, but differ in "
                     f"{column!r}; remove one, or choose a sequence_by that tells them apart"
                 )

@@ -28,7 +28,7 @@ from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import CursorMark
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 
 T = TypeVar("T")
@@ -87,7 +87,7 @@ class RecordScreen(Operator, frozen=True):
                     if self.policy.on_error == "fail":
                         # The failure report then points at this row.
                         task_cursor().pinned = mark
-                        raise Fatal(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
+                        raise NonRetryableError(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
                     check.note_rejected(mark.record)
                     bad_records.failed(self.policy, mark.position(), mark.record, str(error))
             else:

@@ -16,7 +16,7 @@ from jobrunner.dataset.records.copies import copied_lists
 from jobrunner.dataset.records.grouping import MapGroups, is_table
 from jobrunner.dataset.tables.batches import full_batches
 from jobrunner.engine.functions.context import task
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # A task must hold a group, its conversion, the function's result, and a copy of that.
 _COPIES = 4
@@ -61,12 +61,12 @@ def _to_batches(records: Iterable[object], schema: pa.Schema | None) -> Iterator
         try:
             batches = list(batches_of(rows)) if schema is None else [batch_of_rows(rows, schema)]
         except (BatchConversionError, ColumnTypeError) as error:
-            raise Fatal(f"map_groups: batch_format= needs rows that fit a table: {error}") from None
+            raise NonRetryableError(f"map_groups: batch_format= needs rows that fit a table: {error}") from None
         yield from batches
 
 
 def _whole_group(key: object, batches: Iterable[pa.RecordBatch]) -> pa.Table:
-    """Return a group as one table. Raises Fatal, which is not retried, if it is too large."""
+    """Return a group as one table. Raises NonRetryableError, which is not retried, if it is too large."""
     context = task()
     requested_bytes = context.plan.stage(context.stage).resources.memory_bytes
     bytes_max = requested_bytes // _COPIES or max(context.buffer_bytes, context.spare_bytes // 2)
@@ -82,7 +82,7 @@ def _whole_group(key: object, batches: Iterable[pa.RecordBatch]) -> pa.Table:
             kept.append(batch)
 
     if size > bytes_max:
-        raise Fatal(
+        raise NonRetryableError(
             f"map_groups: the group {key!r:.200} has {rows:,} rows and {size:,} bytes, but a task can take "
             f'{bytes_max:,} bytes as one table; select() fewer columns, pass memory="{(size * _COPIES >> 30) + 1}GiB", '
             "or leave out batch_format= to get the rows one at a time"

@@ -39,7 +39,7 @@ from jobrunner.dataset.tables.sorting import with_group_starts
 from jobrunner.dataset.type_rules import reduced_type
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.reducers import Sum
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # Floats in runs up to this length are summed side by side, and longer runs one after another.
 _SHORT_RUN_ROWS = 128
@@ -238,7 +238,9 @@ class RunningSum(WindowOperator, frozen=True):
             return as_array(exact_array(sums, self.type))
         except NoResult as failure:
             fix = "cast the values to a decimal with fewer places, or to float64"
-            raise Fatal(f"cum_sum overflows {self.type} at the row {shown_row(batch, failure.row)}; {fix}") from None
+            raise NonRetryableError(
+                f"cum_sum overflows {self.type} at the row {shown_row(batch, failure.row)}; {fix}"
+            ) from None
 
 
 class ReducePartitions(WindowOperator, frozen=True):

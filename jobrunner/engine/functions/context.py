@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overlo
 import msgspec
 
 from jobrunner.support.encoding.big_integers import MSGPACK_INTEGERS
-from jobrunner.support.errors import Fatal, JobrunnerError, SpecError
+from jobrunner.support.errors import JobrunnerError, NonRetryableError, SpecError
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.spec.notes import AttemptNotes
 from jobrunner.support.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, names_read, read_outside
@@ -76,8 +76,8 @@ class UnknownSplit(msgspec.Struct, frozen=True):
     def _refuse(self) -> NoReturn:
         remedy = 'pass include_file_paths="file" to the source, or read task().split in the first function after it'
         if not self.files:
-            raise Fatal(f"task().split: the file of this record is no longer known; {remedy}")
-        raise Fatal(
+            raise NonRetryableError(f"task().split: the file of this record is no longer known; {remedy}")
+        raise NonRetryableError(
             f"task().split: this task reads {self.files} files, and has no current record; read it while processing "
             f"a record, or use one task per file with --set input.split_files_max=1; in a dataset, {remedy}"
         )
@@ -122,7 +122,7 @@ class Counter(msgspec.Struct):
     value: int = 0
 
     def add(self, amount: int = 1) -> None:
-        """Add `amount`, which may be negative. Raises Fatal if it is not a whole number."""
+        """Add `amount`, which may be negative. Raises NonRetryableError if it is not a whole number."""
         if type(amount) is not int:
             amount = _whole_number(self.name, amount)
 
@@ -136,7 +136,7 @@ def _whole_number(counter_name: str, amount: Any) -> int:
     is_number = isinstance(amount, Number)
     if integer == amount or (not is_number and float(integer) == float(amount)):
         return integer
-    raise Fatal(
+    raise NonRetryableError(
         f"counter {counter_name!r} can only count whole numbers, not {amount!r:.100}; count in a smaller unit, such as "
         "round(seconds * 1000), or yield the amounts to Sum()"
     )
@@ -186,7 +186,9 @@ class NamedOutput(msgspec.Struct, frozen=True):
 
 
 def _refuse_named_row(name: str, row: object) -> None:
-    raise Fatal(f"named_output({name!r}) was written too early; write in a map or reduce function, setup() or close()")
+    raise NonRetryableError(
+        f"named_output({name!r}) was written too early; write in a map or reduce function, setup() or close()"
+    )
 
 
 @dataclass(slots=True)
@@ -354,10 +356,10 @@ class Task:
         self.counters.setdefault(name, Counter(name)).add(amount)
 
     def counter_values(self) -> dict[str, int]:
-        """Return the nonzero counters by name. Raises Fatal if a counter does not fit in 64 bits."""
+        """Return the nonzero counters by name. Raises NonRetryableError if a counter does not fit in 64 bits."""
         for name, counter in self.counters.items():
             if _whole_number(name, counter.value) not in MSGPACK_INTEGERS:
-                raise Fatal(
+                raise NonRetryableError(
                     f"counter {name!r} reached a value of {int(counter.value).bit_length()} bits in one task, "
                     "but must stay between -2**63 and 2**64 - 1; count in a larger unit"
                 )

@@ -1,4 +1,4 @@
-"""The built-in reducers. All but Each are aggregates: see `aggregate.py`.
+"""The built-in reducers. All but Identity are aggregates: see `aggregate.py`.
 
 The folds here define the results, and take any Python values, such as ints beyond 64 bits. Most also have kernels for
 whole columns: `shuffle/kernels/fold.py` for jobs, and `dataset/tables/aggregation.py` for datasets.
@@ -70,7 +70,7 @@ def bad_value(reducer: Aggregate, *, key: object, value: object, error: Exceptio
 
 
 def is_built_in_reducer(value: object) -> bool:
-    return isinstance(value, BuiltinReducer | Each)
+    return isinstance(value, BuiltinReducer | Identity)
 
 
 class BuiltinReducer(Aggregate):
@@ -596,14 +596,14 @@ class Std(BuiltinReducer):
         return pa.float64()
 
 
-class Distinct(BuiltinReducer):
+class CountDistinct(BuiltinReducer):
     """The exact number of distinct values. In a dataset, it reads `field`, a column name or an expression.
 
     Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs. A dataset
     skips None. Memory is bounded. To get the values themselves, use (key, value) as the key.
 
     Examples:
-        >>> jr.from_items([{"id": 1}, {"id": 2}, {"id": 1}]).aggregate(users=jr.Distinct("id")).collect()
+        >>> jr.from_items([{"id": 1}, {"id": 2}, {"id": 1}]).aggregate(users=jr.CountDistinct("id")).collect()
         [{'users': 2}]
     """
 
@@ -693,12 +693,12 @@ class TopK(BuiltinReducer):
         return None if value_type is None else pa.list_(value_type)
 
 
-class Each(msgspec.Struct, frozen=True):
+class Identity(msgspec.Struct, frozen=True):
     """The identity reducer of a job, which emits every value with its key, for sorting. No Python code runs per value.
 
     Examples:
         >>> from jobrunner.testing import run_inline
-        >>> run_inline(jr.Job(map=lambda word: [(len(word), word)], reduce=jr.Each()), ["pear", "fig", "plum"])
+        >>> run_inline(jr.Job(map=lambda word: [(len(word), word)], reduce=jr.Identity()), ["pear", "fig", "plum"])
         [(3, 'fig'), (4, 'pear'), (4, 'plum')]
     """
 

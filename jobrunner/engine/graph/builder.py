@@ -24,7 +24,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.engine.functions.aggregate import is_fold
-from jobrunner.engine.functions.reducers import Distinct, is_built_in_reducer
+from jobrunner.engine.functions.reducers import CountDistinct, is_built_in_reducer
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
@@ -310,7 +310,7 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     ranges = tuple(f"{prefix}.ranges{suffix}" for suffix in suffixes)
     range_bounds = f"{prefix}.bounds"
 
-    sampling = StageFunctions(KeySampler(is_composite=isinstance(reducer, Distinct)), reduce=merge_samples)
+    sampling = StageFunctions(KeySampler(is_composite=isinstance(reducer, CountDistinct)), reduce=merge_samples)
     for parent, name in zip(reduce.parents, samples, strict=True):
         stages.append(Stage(name, sampling, parents=(parent,), label="a sample of the keys"))
     merging = StageFunctions(reduce=merge_samples)

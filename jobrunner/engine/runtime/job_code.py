@@ -42,7 +42,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system import portability
 
@@ -284,7 +284,10 @@ def _check_installed(names: Sequence[str]) -> None:
 
 
 def _check_versions(bundle: Bundle) -> None:
-    """Raise Fatal, or warn, if this worker has other versions than the submitter. Suffixes such as +cpu are ignored."""
+    """Raise NonRetryableError, or warn, if this worker has other versions than the submitter.
+
+    Suffixes such as +cpu are ignored.
+    """
     installed = installed_distributions()
     errors = []
     for name, submitted in bundle.versions.items():
@@ -296,7 +299,7 @@ def _check_versions(bundle: Bundle) -> None:
         else:
             warn(difference)
     if errors:
-        raise Fatal(
+        raise NonRetryableError(
             f"{'; '.join(errors)}: pin your versions with requirements= (--requirements uv.lock), install them on the "
             "workers, or accept the difference with check_versions=False (--no-check-versions)"
         )

@@ -46,7 +46,7 @@ from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import phase, stopwatch
 from jobrunner.protocol.values import FOOTPRINT, MAIN_OUTPUT, RESERVED_OUTPUTS
 from jobrunner.protocol.worker import MapResult, OutputResult, Start
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.spec.column_types import NO_PAIRS, is_row_schema
 from jobrunner.support.spec.notes import TallyFunction
@@ -100,14 +100,14 @@ class NamedRows:
         task.write_named = self.write
 
     def write(self, name: str, row: Any) -> None:
-        """Add a row or a table. Raises BadOutput, Fatal, OSError."""
+        """Add a row or a table. Raises BadOutput, NonRetryableError, OSError."""
         if name not in self._rows:
             fix = f"declare it with Job(outputs={{{name!r}: JsonLines()}})"
             declared = f", only {', '.join(self._rows)}" if self._rows else ""
-            self._error = Fatal(f"the job has no named output {name!r}{declared}; {fix}")
+            self._error = NonRetryableError(f"the job has no named output {name!r}{declared}; {fix}")
             raise self._error
         if self._forbidden_thread == threading.get_ident():
-            self._error = Fatal(
+            self._error = NonRetryableError(
                 f"named_output({name!r}) cannot be written from a combine or partition function, which may run any "
                 "number of times; write it from a map or reduce function"
             )

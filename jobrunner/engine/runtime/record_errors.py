@@ -40,7 +40,7 @@ from jobrunner.engine.runtime.user_code import (
     summary,
 )
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import Fatal, JobrunnerError, TaskError
+from jobrunner.support.errors import JobrunnerError, NonRetryableError, TaskError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 # This many failures cause a setup. The number doubles with each setup that saves no record.
@@ -338,7 +338,7 @@ class ErrorGuard:
 
         self._suspect_gpu()
         if plan.stops_at_outage:
-            raise Fatal(
+            raise NonRetryableError(
                 f"{name} failed for {failures} records in a row, last with {reason}; if this is an outage, resume the "
                 "job once it is over, and otherwise raise input.consecutive_failures_max",
                 has_too_many_bad_records=True,

@@ -28,7 +28,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import Task, task
 from jobrunner.engine.functions.user_function import AWAIT_HINT
 from jobrunner.protocol.values import EndCause
-from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
+from jobrunner.support.errors import BadInput, CorruptData, NonRetryableError, RequestRefused, StorageFailed, TaskError
 from jobrunner.support.ids import RecordPosition
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ _NO_MODULE_HINT = (
     "your own modules ship with the job if an import statement names them)"
 )
 _SKIP_HINT = '(on_error="skip" in the source, or --set input.bad_records=skip, drops such records; "keep" stores them)'
-_STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
+_STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, RequestRefused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
 _BATCH_ATTRIBUTE = "__jobrunner_batch__"
 _UNAWAITED = re.compile("coroutine .* was never awaited")
@@ -308,7 +308,7 @@ def name_function_in_errors(name: str, *error_types: type[BaseException]) -> Ite
 
 @contextmanager
 def detecting_unawaited_coroutines() -> Iterator[None]:
-    """Raise Fatal after the block if synchronous code in it has dropped a coroutine, which therefore never ran.
+    """Raise NonRetryableError after the block if synchronous code in it has dropped a coroutine without running it.
 
     This finds coroutines anywhere in a record, at no cost per record: Python warns when it deletes one. Async code is
     exempt, because libraries drop coroutines harmlessly when a call is cancelled. So is a coroutine that the garbage
@@ -349,7 +349,7 @@ def detecting_unawaited_coroutines() -> Iterator[None]:
         with contextlib.suppress(ValueError):
             warnings.filters.remove(_UNAWAITED_FILTER)  # type: ignore[attr-defined]
     if dropped:
-        raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_HINT}")
+        raise NonRetryableError(f"{dropped[0]}, so it never ran: {AWAIT_HINT}")
 
 
 def interrupt_for_memory(message: str) -> NoReturn:
@@ -471,7 +471,7 @@ def user_traceback(error: BaseException) -> str:
 def _cause(error: BaseException) -> EndCause:
     if isinstance(error, MemoryError):
         return EndCause.MEMORY
-    if isinstance(error, Fatal):
+    if isinstance(error, NonRetryableError):
         return EndCause.FATAL
     if isinstance(error, InputChanged):
         return EndCause.INPUT_CHANGED

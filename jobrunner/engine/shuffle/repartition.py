@@ -48,7 +48,7 @@ class RowForwarder(msgspec.Struct, frozen=True):
 class KeySampler(msgspec.Struct, frozen=True):
     """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
 
-    is_composite: bool  # Each key is followed by a value, as Distinct() encodes it.
+    is_composite: bool  # Each key is followed by a value, as CountDistinct() encodes it.
 
     def __call__(self, stored: list[Iterable["pa.RecordBatch"]]) -> Iterator[tuple[bytes, int]]:
         from jobrunner.engine.shuffle.kernels.columns import key_prefixes

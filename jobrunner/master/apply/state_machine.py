@@ -26,13 +26,13 @@ from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJo
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.worker import Verdict
 from jobrunner.support.errors import (
+    ClusterUnavailable,
     JobrunnerError,
     NotLeader,
     OutputBusy,
-    Refused,
+    RequestRefused,
     SessionEnded,
     SpecError,
-    Unavailable,
 )
 from jobrunner.support.ids import JobId, SessionId
 
@@ -60,7 +60,7 @@ _UNPUBLISHED_PHASES = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPh
 
 
 class JobErrorBoundary:
-    """A context manager for changes to a single job. It converts an unexpected exception into Unavailable.
+    """A context manager for changes to a single job. It converts an unexpected exception into ClusterUnavailable.
 
     That aborts the entry. The proposer then retries the command, so other jobs that it names are unaffected.
     """
@@ -85,7 +85,7 @@ class JobErrorBoundary:
         # The exception message may vary between Python versions, so it must not enter the state.
         message = "this job triggered a bug in the masters; please report it with the traceback from their logs"
         self._state.fail_job(job, JobError(INTERNAL_ERROR, message))
-        raise Unavailable(f"job {self._id} failed because of a bug in the masters; retry the request")
+        raise ClusterUnavailable(f"job {self._id} failed because of a bug in the masters; retry the request")
 
 
 def _discard_tasks(state: MasterState, job: JobRecord) -> None:
@@ -122,7 +122,7 @@ def apply_entry(state: MasterState, entry: commands.CommandEntry) -> Result:
     state.service.names.granted.clear()
     try:
         return _HANDLERS[type(entry.command)](state, entry.command)
-    except (Refused, Unavailable) as refusal:
+    except (RequestRefused, ClusterUnavailable) as refusal:
         return refusal
     finally:
         state.at_ms = 0
@@ -246,10 +246,10 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
     try:
         check_stages(submit.stages)
     except SpecError as error:
-        raise Refused(f"job {submit.job}: {error}") from None
+        raise RequestRefused(f"job {submit.job}: {error}") from None
     missing = [hash for hash in submit.blobs if hash not in state.blobs.complete]
     if missing:
-        raise Refused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
+        raise RequestRefused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
     for spec in submit.stages:
         if spec.locations:
             state.blobs.locations(spec.locations)  # Rejects an undecodable blob.

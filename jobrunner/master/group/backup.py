@@ -14,7 +14,7 @@ import msgspec
 from jobrunner.master.apply.lost_output import worker_lost
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.support.errors import CorruptData, LogTooNew, Refused
+from jobrunner.support.errors import CorruptData, LogTooNew, RequestRefused
 from jobrunner.support.ids import MemberId
 
 VERSION = 1
@@ -90,11 +90,11 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
     sessions end: workers re-register and offer their map output, and clients learn that their locks are lost. Those
     locks stay unavailable until their lock delays expire. Ephemeral keys are deleted. Jobs continue.
 
-    Raises Refused if the system clock is implausible.
+    Raises RequestRefused if the system clock is implausible.
     """
     token_floor = now_ms // 1000 * TOKENS_PER_SECOND
     if not 0 < token_floor < TOKEN_MAX - TOKENS_PER_SECOND:
-        raise Refused(f"the system clock is implausible: it reads {now_ms} ms since 1970")
+        raise RequestRefused(f"the system clock is implausible: it reads {now_ms} ms since 1970")
     state.locks.last_token = max(state.locks.last_token, token_floor)
     # The timestamp of the resulting events in job histories.
     state.at_ms = now_ms

@@ -23,13 +23,13 @@ from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.errors import (
+    ClusterUnavailable,
     CorruptData,
     JobrunnerError,
     MemberBehind,
     MemberRefused,
     QuorumAtRisk,
-    Refused,
-    Unavailable,
+    RequestRefused,
 )
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.structs import RaftSection
@@ -109,7 +109,10 @@ class GroupMembership:
         return master_list(self._driver.status().members)
 
     async def add(self, request: AddMaster) -> MasterList:
-        """Add a learner. Raises Refused if its id already has a learner or its address belongs to another master."""
+        """Add a learner.
+
+        Raises RequestRefused if its id already has a learner or its address belongs to another master.
+        """
         self._require_leader()
         members = self._driver.status().members
         for other in (*members.voters, *members.learners):
@@ -120,27 +123,29 @@ class GroupMembership:
                 if other.address == request.address:
                     await self._driver.change_members(Remove(other.id))
                     continue
-                raise Refused(f"master {request.id} has a learner, member {other.id}: remove it first", member=other.id)
+                raise RequestRefused(
+                    f"master {request.id} has a learner, member {other.id}: remove it first", member=other.id
+                )
             if other.address == request.address and other.master_id != request.id:
-                raise Refused(f"{request.address} is the address of master {other.master_id}", member=other.id)
+                raise RequestRefused(f"{request.address} is the address of master {other.master_id}", member=other.id)
         logger.info("adding master %d (member %s at %s)", request.id, request.member, request.address)
         learner = Member(MemberId(request.member), request.id, request.address)
         return master_list(await self._driver.change_members(AddLearner(learner)))
 
     async def promote(self, member: MemberId) -> MasterList:
-        """Promote a learner to voter. Raises Unavailable until it has the log and the large blobs."""
+        """Promote a learner to voter. Raises ClusterUnavailable until it has the log and the large blobs."""
         self._require_leader()
         if self._is_voter(member):
             return await self.masters()
         if any(follower.member == member and not follower.caught_up for follower in self._driver.status().followers):
-            raise Unavailable(f"{member} has not caught up yet")
+            raise ClusterUnavailable(f"{member} has not caught up yet")
         if self._is_member(member):
             await self._check_backlog(member)
         await self._check_quorum(lambda voters: voters | {member}, member)
         try:
             return master_list(await self._driver.change_members(Promote(member)))
         except MemberBehind as error:
-            raise Unavailable(str(error)) from None
+            raise ClusterUnavailable(str(error)) from None
         except MemberRefused:
             if self._is_voter(member):
                 # A concurrent request promoted it.
@@ -160,15 +165,17 @@ class GroupMembership:
         return master_list(await self._driver.change_members(Remove(member)))
 
     async def _check_backlog(self, learner: MemberId) -> None:
-        """Raise Unavailable unless a learner has the large blobs of the jobs that were active when it joined."""
+        """Raise ClusterUnavailable unless a learner has the large blobs of the jobs that were active when it joined."""
         info = await self._info_of(learner)
         if info.role == "down":
-            raise Unavailable(f"{learner} does not respond")
+            raise ClusterUnavailable(f"{learner} does not respond")
         if info.has_backlog:
-            raise Unavailable(f"{learner} is still copying the data of active jobs ({info.missing_blobs} files left)")
+            raise ClusterUnavailable(
+                f"{learner} is still copying the data of active jobs ({info.missing_blobs} files left)"
+            )
 
     async def _check_copies_remain(self, leaving: MemberId) -> None:
-        """Raise Unavailable if `leaving` still responds, and too few other voters have copied its large blobs."""
+        """Raise ClusterUnavailable if `leaving` still responds, and too few other voters have its large blobs."""
         status = self._driver.status()
         settings = self._config.settings
         responsive = self._responsive(status, within_ms=settings.raft.election_ms)
@@ -179,7 +186,9 @@ class GroupMembership:
         copying_ids = [str(info.id) for info in infos if info.missing_blobs]
         copies_needed = quorums_of(len(remaining_voters), settings.cluster.commit_quorum).commit
         if copying_ids and len(infos) - len(copying_ids) < copies_needed:
-            raise Unavailable(f"the data of active jobs has yet to be copied to master {' and '.join(copying_ids)}")
+            raise ClusterUnavailable(
+                f"the data of active jobs has yet to be copied to master {' and '.join(copying_ids)}"
+            )
 
     def _is_voter(self, member: MemberId) -> bool:
         return any(voter.id == member for voter in self._driver.status().members.voters)
@@ -235,7 +244,7 @@ class GroupMembership:
         )
 
     async def check_election_quorum(self) -> None:
-        """Raise Refused if this leader can commit, but too few voters are responsive to elect a successor.
+        """Raise RequestRefused if this leader can commit, but too few voters are responsive to elect a successor.
 
         A leadership transfer would fail, and each retry would block proposals for an election timeout.
         """
@@ -253,7 +262,7 @@ class GroupMembership:
             if not quorums.commit <= responsive < quorums.election:
                 return
             if loop.time() >= deadline:
-                raise Refused(f"a new leader needs {quorums.election} masters, but only {responsive} respond")
+                raise RequestRefused(f"a new leader needs {quorums.election} masters, but only {responsive} respond")
             await asyncio.sleep(section.heartbeat_ms / 1000)
 
     # --- automatic replacement ---------------------------------------------------------------------------------------
@@ -321,7 +330,7 @@ class GroupMembership:
                         when = describe_replacement_time(predecessors[0], config)
                         logger.warning("will replace member %s %s", predecessors[0].member, when)
                     return
-                except Unavailable as error:
+                except ClusterUnavailable as error:
                     logger.warning("has not joined yet: %s", error)
         except JobrunnerError as error:
             self._on_fatal(error)

@@ -19,7 +19,7 @@ from jobrunner.protocol.rpc.connection import Peer
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.errors import JobrunnerError, RequestRefused
 from jobrunner.support.ids import MemberId
 
 logger = logging.getLogger(__name__)
@@ -134,11 +134,11 @@ class Roster:
         return [peer.address for member, peer in self.peers.items() if member != self._config.member]
 
     def voter_of(self, master_id: int) -> MemberId:
-        """Return the voter with this master id. Raises Refused if there is none."""
+        """Return the voter with this master id. Raises RequestRefused if there is none."""
         for master in self.committed.masters:
             if master.id == master_id and master.votes:
                 return MemberId(master.member)
-        raise Refused(f"master {master_id} is not a voter")
+        raise RequestRefused(f"master {master_id} is not a voter")
 
     async def infos(self, own_info: MasterInfo) -> list[MasterInfo]:
         """Return the status of all members, sorted by id. Unresponsive ones are "down", with their last known pid."""

@@ -1,7 +1,8 @@
 """Key-value store: keys with revisions, transactions, ephemeral keys, and watches.
 
 Every transaction that modifies the store creates one revision, shared by all its changes. The store retains a
-size-limited history of whole revisions. A client that requests older changes gets Compacted and must re-read all keys.
+size-limited history of whole revisions. A client that requests older changes gets RevisionCompacted and must re-read
+all keys.
 
 All masters apply the same operations in log order, with the same result.
 """
@@ -13,7 +14,7 @@ from itertools import islice, takewhile
 
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.protocol import locks as lock_protocol
-from jobrunner.support.errors import Compacted, Refused
+from jobrunner.support.errors import RequestRefused, RevisionCompacted
 from jobrunner.support.ids import ClientId
 
 CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
@@ -39,9 +40,9 @@ class KvStore:
     def transact(
         self, client: ClientId, request: lock_protocol.Transact, limits: LockLimits
     ) -> lock_protocol.TransactionResult:
-        """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
+        """Apply a transaction atomically. Raises RequestRefused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
-            raise Refused(f"a transaction may have at most {limits.steps_max} steps")
+            raise RequestRefused(f"a transaction may have at most {limits.steps_max} steps")
         succeeded = all(self._is_satisfied(compare) for compare in request.compares)
         staged: StagedChanges = {}
         steps = request.then if succeeded else request.otherwise
@@ -69,7 +70,7 @@ class KvStore:
         self, client: ClientId, step: lock_protocol.KeyStep, staged: StagedChanges, limits: LockLimits
     ) -> lock_protocol.KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
-            raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
+            raise RequestRefused(f"a key must have 1 to {limits.name_bytes_max} bytes")
 
         old_item = staged.get(step.key, self.items.get(step.key))
         if isinstance(step, lock_protocol.Get):
@@ -80,7 +81,7 @@ class KvStore:
 
         if len(step.value) > limits.value_bytes_max:
             limit = f"the limit is {limits.value_bytes_max}"
-            raise Refused(f"the value of {step.key} has {len(step.value)} bytes, but {limit}")
+            raise RequestRefused(f"the value of {step.key} has {len(step.value)} bytes, but {limit}")
 
         revision = self.revision + 1
         item = lock_protocol.KeyValue(
@@ -96,7 +97,7 @@ class KvStore:
     def _check_capacity(self, staged: StagedChanges, limits: LockLimits) -> None:
         growth = sum(_size(item) - _size(self.items.get(key)) for key, item in staged.items())
         if growth > 0 and self.bytes + growth > limits.kv_bytes_max:
-            raise Refused(f"{self.bytes} bytes are stored: locks.kv_bytes_max is {limits.kv_bytes_max}")
+            raise RequestRefused(f"{self.bytes} bytes are stored: locks.kv_bytes_max is {limits.kv_bytes_max}")
 
     def _commit(self, staged: StagedChanges, limits: LockLimits) -> None:
         changed = {key: item for key, item in staged.items() if item is not None or key in self.items}
@@ -163,14 +164,14 @@ class KvStore:
         return lock_protocol.KeyPage(self.revision, items, more=False)
 
     def changes(self, prefix: str, start: int, *, bytes_max: int) -> tuple[list[lock_protocol.KeyChange], int]:
-        """Return a page of changes from `start`, and the `start` of the next page. Raises Compacted.
+        """Return a page of changes from `start`, and the `start` of the next page. Raises RevisionCompacted.
 
         `start` is a revision or a previously returned cursor. A page holds up to `bytes_max`, but at least one change.
         A revision is split only if it alone exceeds the limit.
         """
         revision, skipped = _decode_cursor(start)
         if revision <= self.compacted:
-            raise Compacted(
+            raise RevisionCompacted(
                 f"revision {revision} was requested, but changes up to {self.compacted} have been compacted",
                 compacted=self.compacted,
             )

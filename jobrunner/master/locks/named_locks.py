@@ -28,7 +28,7 @@ from jobrunner.protocol.locks import (
     LockOwner,
     QueuePosition,
 )
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import ClientId, JobId, Token
 from jobrunner.support.system.clock import rfc3339
 
@@ -98,7 +98,10 @@ class NamedLocks:
     def acquire(
         self, client: ClientId, ticket: int, operation: Acquire, *, owner: str, at_ms: int, limits: LockLimits
     ) -> AnyOutcome:
-        """Return LockGrant, QueuePosition, or LockConflict if the client does not want to wait. Raises Refused."""
+        """Return LockGrant, QueuePosition, or LockConflict if the client does not want to wait.
+
+        Raises RequestRefused.
+        """
         self._check(operation, limits)
         lock = self.locks.get(operation.name) or NamedLock()
         request = LockRequest(
@@ -117,18 +120,20 @@ class NamedLocks:
             return LockConflict(lock.owner())
 
         if len(lock.waiters) >= limits.waiters_max:
-            raise Refused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting, which is the limit")
+            raise RequestRefused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting, which is the limit")
         lock.waiters[client, ticket] = request
         self.of_client.setdefault(client, {})[client, ticket] = operation.name
         return QueuePosition(len(lock.waiters) - 1)
 
     def _check(self, operation: Acquire, limits: LockLimits) -> None:
         if not operation.name or len(operation.name.encode()) > limits.name_bytes_max:
-            raise Refused(f"a lock's name must have 1 to {limits.name_bytes_max} bytes")
+            raise RequestRefused(f"a lock's name must have 1 to {limits.name_bytes_max} bytes")
         if not 0 <= operation.delay_ms <= limits.delay_ms_max:
-            raise Refused(f"the lock delay must be from 0 to {limits.delay_ms_max} ms, not {operation.delay_ms} ms")
+            raise RequestRefused(
+                f"the lock delay must be from 0 to {limits.delay_ms_max} ms, not {operation.delay_ms} ms"
+            )
         if operation.name not in self.locks and len(self.locks) >= limits.locks_max:
-            raise Refused(f"there are {len(self.locks)} locks, which is the limit")
+            raise RequestRefused(f"there are {len(self.locks)} locks, which is the limit")
 
     def outcome(self, client: ClientId, name: str, ticket: int) -> LockGrant | QueuePosition | None:
         lock = self.locks.get(name)
@@ -185,15 +190,18 @@ class NamedLocks:
         return True
 
     def force(self, name: str, token: Token, reason: str, at_ms: int) -> None:
-        """Revoke a lock from a possibly live holder on an operator's request, and start its delay. Raises Refused."""
+        """Revoke a lock from a possibly live holder on an operator's request, and start its delay.
+
+        Raises RequestRefused.
+        """
         lock = self.locks.get(name)
         if lock is not None and lock.job is not None:
-            raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
+            raise RequestRefused(f"lock {name} is held by job {lock.job}: kill the job")
         held = []
         if lock is not None:
             held = [request for request in lock.holders.values() if request.token == token]
         if lock is None or not held:
-            raise Refused(f"lock {name} is not held under token {token}")
+            raise RequestRefused(f"lock {name} is not held under token {token}")
         request = held[0]
         ticket = (request.client, request.ticket)
         del lock.holders[ticket]

@@ -12,7 +12,7 @@ from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import NamedLocks
 from jobrunner.master.locks.sessions import ClientSession, ClientTable
 from jobrunner.protocol.locks import Acquire, AnyOperation, AnyOutcome, OperationRefusal, Release, ReleaseResult
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import ClientId, Token
 
 
@@ -25,7 +25,7 @@ class LockService:
         self.keys = KvStore()
 
     def open(self, key: str, owner: str, ttl_ms: int) -> ClientId:
-        """Return the session for the idempotency key `key`, opening it if necessary. Raises Refused."""
+        """Return the session for the idempotency key `key`, opening it if necessary. Raises RequestRefused."""
         existing = self.clients.by_key.get(key)
         if existing is not None:
             return existing
@@ -35,14 +35,17 @@ class LockService:
         return id
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
-        """Apply an operation, or return its cached response. Raises SessionEnded or Refused without applying it."""
+        """Apply an operation, or return its cached response.
+
+        Raises SessionEnded or RequestRefused without applying it.
+        """
         # The client has acknowledged the responses to all sequence numbers below `lowest`.
         cached = self.clients.find_response(client, sequence, lowest, self.limits)
         if cached is not None:
             return cached
         try:
             response = self._apply(client, sequence, operation, at_ms)
-        except Refused as refusal:
+        except RequestRefused as refusal:
             response = OperationRefusal(str(refusal))
         self.clients.save_response(client, sequence, response)
         return response

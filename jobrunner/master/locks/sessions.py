@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.protocol.locks import AnyOutcome
 from jobrunner.protocol.values import Capacity, HostInfo, Place
-from jobrunner.support.errors import Refused, SessionEnded
+from jobrunner.support.errors import RequestRefused, SessionEnded
 from jobrunner.support.ids import ClientId, SessionId
 
 # The reason recorded when a worker drains itself. That drain ends with the session.
@@ -171,13 +171,13 @@ class ClientTable:
         self.version = 0  # Incremented when a session opens or ends.
 
     def check_open(self, key: str, owner: str, ttl_ms: int, limits: LockLimits) -> None:
-        """Raise Refused if this session may not be opened."""
+        """Raise RequestRefused if this session may not be opened."""
         if not limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max:
-            raise Refused(f"the ttl must be from {limits.ttl_ms_min} to {limits.ttl_ms_max} ms, not {ttl_ms} ms")
+            raise RequestRefused(f"the ttl must be from {limits.ttl_ms_min} to {limits.ttl_ms_max} ms, not {ttl_ms} ms")
         if not key or max(len(key.encode()), len(owner.encode())) > limits.name_bytes_max:
-            raise Refused(f"a session's key or owner is empty or longer than {limits.name_bytes_max} bytes")
+            raise RequestRefused(f"a session's key or owner is empty or longer than {limits.name_bytes_max} bytes")
         if len(self.live) >= limits.sessions_max:
-            raise Refused(f"{len(self.live)} sessions are open, which is the limit")
+            raise RequestRefused(f"{len(self.live)} sessions are open, which is the limit")
 
     def open(self, session: ClientSession) -> None:
         self.live[session.id] = session
@@ -200,7 +200,7 @@ class ClientTable:
     def find_response(self, id: ClientId, sequence: int, lowest: int, limits: LockLimits) -> AnyOutcome | None:
         """Return a request's cached response, or None if the caller must apply it and then call `save_response`.
 
-        Raises SessionEnded, Refused.
+        Raises SessionEnded, RequestRefused.
         """
         session = self.session(id)
         if lowest > session.lowest:
@@ -208,10 +208,10 @@ class ClientTable:
             for acknowledged in [number for number in session.responses if number < lowest]:
                 del session.responses[acknowledged]
         if sequence < session.lowest:
-            raise Refused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
+            raise RequestRefused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
         cached = session.responses.get(sequence)
         if cached is None and len(session.responses) >= limits.unacknowledged_max:
-            raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests")
+            raise RequestRefused(f"client {id} has {len(session.responses)} unacknowledged requests")
         return cached
 
     def save_response(self, id: ClientId, sequence: int, response: AnyOutcome) -> None:

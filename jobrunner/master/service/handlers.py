@@ -48,7 +48,7 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, PAGE_BYTES
 from jobrunner.protocol.status import Changes, GetChanges, JobList, JobStatus, MasterInfo
 from jobrunner.protocol.values import DEFAULT_QUEUE
-from jobrunner.support.errors import JobEnded, NotLeader, Refused, SessionEnded
+from jobrunner.support.errors import JobEnded, NotLeader, RequestRefused, SessionEnded
 from jobrunner.support.ids import Hash, JobId, SessionId
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
@@ -64,7 +64,10 @@ class Master(StateAccess, Protocol):
     def membership(self) -> GroupMembership: ...
 
     async def transfer(self, master_id: int) -> int:
-        """Transfer leadership to this master id and return the leader's id. Raises NotLeader, Refused, Unavailable."""
+        """Transfer leadership to this master id and return the leader's id.
+
+        Raises NotLeader, RequestRefused, ClusterUnavailable.
+        """
         ...
 
     def wake(self) -> None:
@@ -136,7 +139,7 @@ class RequestDispatcher:
     async def handle(self, message: msgspec.Struct) -> msgspec.Struct:
         handler = self._handlers.get(type(message))
         if handler is None:
-            raise Refused(f"{type(message).__name__} is not a request to a master")
+            raise RequestRefused(f"{type(message).__name__} is not a request to a master")
         return await handler(validate(message))
 
     async def _read(self, message: Any) -> msgspec.Struct:
@@ -273,7 +276,7 @@ class RequestDispatcher:
         if not sessions:
             ids = sorted({session.name for session in state.sessions.live.values()})
             listed = ", ".join(map(str, ids[:50])) or "none"
-            raise Refused(f"there is no live worker {message.worker} (live workers: {listed})")
+            raise RequestRefused(f"there is no live worker {message.worker} (live workers: {listed})")
         is_change = any(state.sessions.is_draining(session) != message.on for session in sessions)
         if is_change or any(state.sessions.is_stopping(session.directory) for session in sessions):
             await self._master.propose(
@@ -289,7 +292,7 @@ class RequestDispatcher:
         if lost:
             await self._master.propose(commands.ForgetWorkers(lost))
         elif any(session.name == message.worker for session in sessions.live.values()):
-            raise Refused(f"worker {message.worker} is live: drain it and stop it first")
+            raise RequestRefused(f"worker {message.worker} is live: drain it and stop it first")
         return Ack()
 
     # --- clients -----------------------------------------------------------------------------------------------------
@@ -308,7 +311,9 @@ class RequestDispatcher:
     def _check_blob(self, total_bytes: int) -> None:
         limits = self._master.settings.limits
         if total_bytes > limits.job_bytes_max:
-            raise Refused(f"a blob of {total_bytes} bytes is too large: limits.job_bytes_max is {limits.job_bytes_max}")
+            raise RequestRefused(
+                f"a blob of {total_bytes} bytes is too large: limits.job_bytes_max is {limits.job_bytes_max}"
+            )
 
     async def _submit(
         self, message: client_protocol.SubmitJob, blobs: dict[Hash, bytes]
@@ -319,10 +324,14 @@ class RequestDispatcher:
             self._check_blob(len(data))
         size = sum(blob.bytes for blob in message.large_blobs)
         if size > limits.job_data_bytes_max:
-            raise Refused(f"the job has {size} bytes of data: limits.job_data_bytes_max is {limits.job_data_bytes_max}")
+            raise RequestRefused(
+                f"the job has {size} bytes of data: limits.job_data_bytes_max is {limits.job_data_bytes_max}"
+            )
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
-                raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
+                raise RequestRefused(
+                    f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}"
+                )
 
         # A run with nothing to do needs no slot or lock.
         if message.report is not None:
@@ -348,12 +357,12 @@ class RequestDispatcher:
         settings = self._master.settings
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
-            raise Refused(f"there is no queue {message.queue!r}; the queues are {', '.join(queues)}")
+            raise RequestRefused(f"there is no queue {message.queue!r}; the queues are {', '.join(queues)}")
         for spec in message.stages:
             if text := views.explain_unsatisfiable(state, spec.resources):
-                raise Refused(f"job {message.job}: {text}")
+                raise RequestRefused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
-            raise Refused(f"{len(state.active)} jobs are already running, which reaches limits.jobs_running_max")
+            raise RequestRefused(f"{len(state.active)} jobs are already running, which reaches limits.jobs_running_max")
 
     async def _kill(self, message: client_protocol.KillJob) -> JobStatus:
         await self._master.propose(commands.Kill(message.job, message.reason))

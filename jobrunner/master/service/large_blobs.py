@@ -50,7 +50,7 @@ from jobrunner.protocol.rpc.transfer import (
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import CorruptData, JobrunnerError, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CorruptData, JobrunnerError, RequestRefused
 from jobrunner.support.ids import HASH, Hash, JobId, parse_job_id
 from jobrunner.support.system.files import TEMPORARY, RealFileSystem, make_directories, remove_tree
 
@@ -86,14 +86,14 @@ class _CopyFailures(msgspec.Struct, frozen=True):
 
 
 def _parse_request(frame: bytes) -> BlobRequest:
-    """Decode a request. Raises Refused if it is malformed, or if a name could escape the store's directory."""
+    """Decode a request. Raises RequestRefused if it is malformed, or if a name could escape the store's directory."""
     try:
         request = msgspec.msgpack.decode(frame, type=BlobRequest)
         blob = BlobId(parse_job_id(request.blob.job), request.blob.hash)
     except (msgspec.DecodeError, ValueError) as error:
-        raise Refused(str(error)) from None
+        raise RequestRefused(str(error)) from None
     if not HASH.fullmatch(blob.hash):
-        raise Refused("a blob's name is its SHA-256 hash")
+        raise RequestRefused("a blob's name is its SHA-256 hash")
     return BlobRequest(request.action, blob, request.size)
 
 
@@ -186,24 +186,24 @@ class LargeBlobs:
             async with asyncio.timeout(STALL_S):
                 request = _parse_request(await wire.receive(_REQUEST_BYTES_MAX))
             if only_uploads and request.action not in ("put", "replicate"):
-                raise Refused("this needs the cluster token", status=403)
+                raise RequestRefused("this needs the cluster token", status=403)
             await self._answer(wire, request)
-        except Refused as error:
+        except RequestRefused as error:
             wire.answer(error.fields.get("status", 400), str(error).encode(errors="replace"))
-        except (Unavailable, CorruptData) as error:
+        except (ClusterUnavailable, CorruptData) as error:
             wire.answer(503, str(error).encode(errors="replace"))
 
     async def record(self, request: GetBlobRecord) -> BlobRecord:
-        """Return part of a record, at a cost that does not depend on the size of its blob. Raises Refused."""
+        """Return part of a record, at a cost that does not depend on the size of its blob. Raises RequestRefused."""
         blob = BlobId(request.job, request.blob)
         if blob not in self._stored:
-            raise Refused("this master has no such blob", status=_NOT_FOUND)
+            raise RequestRefused("this master has no such blob", status=_NOT_FOUND)
         try:
             data, more = await asyncio.to_thread(
                 read_record_part, self._path(blob), request.number, offset=request.offset, bytes_max=PAGE_BYTES
             )
         except (OSError, CorruptData) as error:
-            raise Refused(str(error)) from None
+            raise RequestRefused(str(error)) from None
         return BlobRecord(data=data, more=more)
 
     async def _answer(self, wire: Wire, request: BlobRequest) -> None:
@@ -238,7 +238,7 @@ class LargeBlobs:
         with self._transfer_slot():
             try:
                 await self._store(blob, size, write)
-            except Refused:
+            except RequestRefused:
                 # The disk is full. Drain the upload, since the client reads the error only afterwards.
                 while unread:
                     await asyncio.wait_for(read(min(unread, _DISCARD_CHUNK_BYTES)), STALL_S)
@@ -251,7 +251,7 @@ class LargeBlobs:
             done, _ = await asyncio.wait([self._start_copy(blob, size)], timeout=_POLL_S)
             for task in done:
                 if task.cancelled():
-                    raise Unavailable("the copy was cancelled")
+                    raise ClusterUnavailable("the copy was cancelled")
                 task.result()
         return 200 if blob in self._stored else 202
 
@@ -288,13 +288,13 @@ class LargeBlobs:
         text = f"no quorum of the masters can store the job's data: {'; '.join(map(str, errors))}"
         refusals = [error for error in errors if error.fields.get("status") in (_TOO_LARGE, _NO_SPACE)]
         if refusals and len(voters) - len(refusals) < quorum:
-            raise Refused(text, status=_NO_SPACE)
-        raise Unavailable(text)
+            raise RequestRefused(text, status=_NO_SPACE)
+        raise ClusterUnavailable(text)
 
     @contextlib.contextmanager
     def _transfer_slot(self) -> Iterator[None]:
         if self._transfers >= _TRANSFERS_MAX:
-            raise Unavailable(f"{_TRANSFERS_MAX} blobs are already being transferred")
+            raise ClusterUnavailable(f"{_TRANSFERS_MAX} blobs are already being transferred")
         self._transfers += 1
         try:
             yield
@@ -330,12 +330,12 @@ class LargeBlobs:
     async def _fetch(self, blob: BlobId, size: int) -> None:
         async def link(path: str) -> None:
             if not await asyncio.to_thread(link_copy, str(self._config.directory.parent), blob, path, verifies=False):
-                raise Unavailable("no master on this file system has the blob")
+                raise ClusterUnavailable("no master on this file system has the blob")
 
         try:
             # A hard link needs no disk space.
             await self._store(blob, 0, link)
-        except Unavailable:
+        except ClusterUnavailable:
             async with self._copy_semaphore:
                 await self._store(blob, size, lambda path: self._download(blob, size, path))
 
@@ -343,14 +343,14 @@ class LargeBlobs:
         """Download a blob from any other voter, or mark it as lost. Raises the same errors as `download`."""
         others = self._other_voters()
         random.shuffle(others)
-        failure: JobrunnerError = Unavailable("there is no other master")
+        failure: JobrunnerError = ClusterUnavailable("there is no other master")
         # The error of a voter that may have the blob.
         transient_error: JobrunnerError | None = None
         for other in others:
             try:
                 await download(self._http, [other.address], blob, path, bytes_max=size, is_durable=True)
                 return
-            except (Unavailable, Refused, CorruptData) as error:
+            except (ClusterUnavailable, RequestRefused, CorruptData) as error:
                 failure = error
                 has_no_copy = isinstance(error, CorruptData) or error.fields.get("status") == _NOT_FOUND
                 # This master replaces that lost voter.
@@ -378,11 +378,14 @@ class LargeBlobs:
                     self._stored.add(BlobId(job, Hash(name)))
 
     async def _store(self, blob: BlobId, size: int, write: Callable[[str], Awaitable[None]]) -> None:
-        """Store a blob durably with `write(path)`. Raises Refused if it does not fit, and propagates other errors."""
+        """Store a blob durably with `write(path)`.
+
+        Raises RequestRefused if it does not fit, and propagates other errors.
+        """
         bytes_max = self._config.settings.limits.job_data_bytes_max
         if size > bytes_max:
             text = f"a blob of {size} bytes is too large: limits.job_data_bytes_max is {bytes_max}"
-            raise Refused(text, status=_TOO_LARGE)
+            raise RequestRefused(text, status=_TOO_LARGE)
         directory = os.path.join(self._root, blob.job)
         self._used_at[blob.job] = time.monotonic()
         self._receiving.append((blob.job, size))
@@ -392,18 +395,20 @@ class LargeBlobs:
             for parent in (directory, self._root, str(self._config.directory)):
                 await asyncio.to_thread(RealFileSystem(waits=False).sync_dir, parent)
         except OSError as error:
-            raise Refused(f"cannot store a blob in {self._root}: {error.strerror}", status=_NO_SPACE) from error
+            raise RequestRefused(f"cannot store a blob in {self._root}: {error.strerror}", status=_NO_SPACE) from error
         finally:
             self._receiving.remove((blob.job, size))
         self._used_at[blob.job] = time.monotonic()
         self._stored.add(blob)
 
     def _prepare_directory(self, directory: str, size: int, pending_bytes: int) -> None:
-        """Create a job's directory. Raises Refused if the pending blobs could make the log run out of space."""
+        """Create a job's directory. Raises RequestRefused if the pending blobs could make the log run out of space."""
         needed_bytes = pending_bytes + min(max(size, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
         if size and (free_bytes := shutil.disk_usage(self._config.directory).free) < needed_bytes:
             space = f"{self._config.directory} has {free_bytes >> 20} MiB free"
-            raise Refused(f"{space}, but the job's data and the log need {needed_bytes >> 20} MiB", status=_NO_SPACE)
+            raise RequestRefused(
+                f"{space}, but the job's data and the log need {needed_bytes >> 20} MiB", status=_NO_SPACE
+            )
         make_directories(directory, levels=2)
 
     async def _delete(self, job: JobId) -> None:

@@ -19,7 +19,7 @@ from jobrunner.protocol import locks as lock_protocol
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.rpc.connection import Respond
-from jobrunner.support.errors import JobrunnerError, NotLeader, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, NotLeader, RequestRefused
 from jobrunner.support.ids import ClientId
 from jobrunner.support.settings.structs import Settings
 
@@ -48,7 +48,10 @@ class StateAccess(Protocol):
         ...
 
     async def propose(self, command: AnyCommand) -> Any:
-        """Propose a command and return its result once applied. Raises the command's error, NotLeader or Unknown."""
+        """Propose a command and return its result once applied.
+
+        Raises the command's error, NotLeader or OutcomeUnknown.
+        """
         ...
 
     async def barrier(self) -> None:
@@ -100,7 +103,7 @@ class LockRequests:
             raise NotLeader("the lease was renewed by an earlier leader", leader="")
         self._service.clients.session(message.client)  # Raises SessionEnded.
         if controller.lock_timers.is_ending(message.client):
-            raise Unavailable(f"the session of client {message.client} is expiring")
+            raise ClusterUnavailable(f"the session of client {message.client} is expiring")
 
         # The response lists the locks that the client has lost.
         held = self._service.names.tokens(message.client)
@@ -117,7 +120,7 @@ class LockRequests:
         return _to_response(await self._master.propose(_to_command(message)))
 
     def _check_response_size(self, message: lock_protocol.OperationRequest, request: lock_protocol.Transact) -> None:
-        """Raise Refused if a transaction's response would not fit in a frame. Call this before proposing it."""
+        """Raise RequestRefused if a transaction's response would not fit in a frame. Call this before proposing it."""
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.responses:  # A retry of an applied request.
             return
@@ -125,7 +128,7 @@ class LockRequests:
         for steps in (request.then, request.otherwise):
             size = sum(_ITEM_BYTES + self._service.keys.result_bytes(step) for step in steps)
             if size > limit:
-                raise Refused(f"the results of these {len(steps)} steps take {size} bytes; the limit is {limit}")
+                raise RequestRefused(f"the results of these {len(steps)} steps take {size} bytes; the limit is {limit}")
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
@@ -167,10 +170,10 @@ class LockRequests:
     async def _force(self, message: lock_protocol.ForceRelease) -> Ack:
         self._master.require_leader()
         if not message.reason.strip() or len(message.reason.encode()) > self._service.limits.name_bytes_max:
-            raise Refused(f"the reason must have 1 to {self._service.limits.name_bytes_max} bytes")
+            raise RequestRefused(f"the reason must have 1 to {self._service.limits.name_bytes_max} bytes")
         try:
             await self._master.propose(ForceReleaseLock(message.name, message.token, message.reason))
-        except Refused:
+        except RequestRefused:
             requested = (message.name, message.token, message.reason)
             if requested not in [(forced.name, forced.token, forced.reason) for forced in self._service.names.forced]:
                 # Otherwise this is a retry of a request that already succeeded.
@@ -249,7 +252,7 @@ def try_fast_path(message: msgspec.Struct, submit: Submit, respond: Respond) -> 
     def done(outcome: Any) -> None:
         try:
             respond(outcome if isinstance(outcome, JobrunnerError) else _to_response(outcome))
-        except Refused as refusal:
+        except RequestRefused as refusal:
             respond(refusal)
 
     try:
@@ -264,9 +267,9 @@ def _to_command(message: lock_protocol.OperationRequest) -> RunOperation:
 
 
 def _to_response(outcome: lock_protocol.AnyOutcome) -> lock_protocol.OperationResponse:
-    """Convert an operation's outcome to a response. Raises Refused."""
+    """Convert an operation's outcome to a response. Raises RequestRefused."""
     if isinstance(outcome, lock_protocol.OperationRefusal):
-        raise Refused(outcome.reason)
+        raise RequestRefused(outcome.reason)
     return lock_protocol.OperationResponse(outcome)
 
 

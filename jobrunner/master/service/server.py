@@ -73,7 +73,7 @@ from jobrunner.protocol.rpc.transfer import PATH as LARGE_BLOBS_PATH
 from jobrunner.protocol.rpc.turns import RoundRobin, TurnQuota
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CorruptData, JobrunnerError, NotLeader, SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.support.settings.cluster_file import dump_toml
@@ -593,11 +593,11 @@ class MasterServer:
     # --- connections -------------------------------------------------------------------------------------------------
 
     async def token_generation(self, user: str) -> int:
-        """Return a user's token generation, a number that grows with each revocation. Raises Unavailable."""
+        """Return a user's token generation, a number that grows with each revocation. Raises ClusterUnavailable."""
         # A login cookie issued for the cluster token has no user and cannot be revoked.
         is_personal = bool(user)
         if is_personal and self.is_stale():
-            raise Unavailable(
+            raise ClusterUnavailable(
                 "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
                 "personal token: ask another master, or use the cluster token"
             )

@@ -25,7 +25,7 @@ from enum import StrEnum
 
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 
 
 class JobPhase(StrEnum):
@@ -146,7 +146,7 @@ NEEDS_LOCK = frozenset({TaskKind.SETUP, TaskKind.PUBLISH})
 def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
     """Return the phase after `event`. An ignored event leaves the phase unchanged.
 
-    Raise Refused for a pair in REFUSED, and ImpossibleEvent for a pair that is in none of the tables.
+    Raise RequestRefused for a pair in REFUSED, and ImpossibleEvent for a pair that is in none of the tables.
     """
     new_phase = TRANSITIONS.get((phase, event))
     if new_phase is not None:
@@ -154,7 +154,7 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
     if (phase, event) in IGNORED:
         return phase
     if (phase, event) in REFUSED:
-        raise Refused(f"too late to {event}: the job's output is already being published")
+        raise RequestRefused(f"too late to {event}: the job's output is already being published")
     raise ImpossibleEvent(f"{event} while {phase}")
 
 

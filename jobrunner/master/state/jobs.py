@@ -297,7 +297,7 @@ class JobRecord(msgspec.Struct):
         return losses > 0 and losses >= min(LOSSES_BEFORE_ISOLATION, self.submit.rules.losses_max - 1)
 
     def transition(self, event: JobEvent) -> bool:
-        """Apply an event and return whether the phase changed. May raise Refused or ImpossibleEvent."""
+        """Apply an event and return whether the phase changed. May raise RequestRefused or ImpossibleEvent."""
         old_phase = self.phase
         self.phase = next_phase(self.phase, event)
         return self.phase != old_phase

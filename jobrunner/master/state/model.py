@@ -25,7 +25,7 @@ from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobSt
 from jobrunner.protocol.locations import SplitLocations, decode_locations
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
-from jobrunner.support.errors import Refused, UnknownJob
+from jobrunner.support.errors import RequestRefused, UnknownJob
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId
 
 # --- cluster event log ------------------------------------------------------------------------------------------------
@@ -337,25 +337,25 @@ class BlobTable:
     def put(self, hash: Hash, offset: int, total: int, data: bytes) -> bool:
         """Add a chunk and return whether the blob is complete. Chunks must arrive in order but may be repeated.
 
-        Raise Refused if there is a gap between chunks or the complete blob does not match its hash.
+        Raise RequestRefused if there is a gap between chunks or the complete blob does not match its hash.
         """
         if hash in self.complete:
             return True
         partial = self.partial.setdefault(hash, bytearray())
         if offset > len(partial):
-            raise Refused(f"blob {hash[:12]}: chunk at offset {offset}, but only {len(partial)} bytes received")
+            raise RequestRefused(f"blob {hash[:12]}: chunk at offset {offset}, but only {len(partial)} bytes received")
         if offset + len(data) > len(partial):
             partial[offset:] = data
         if len(partial) < total:
             return False
         del self.partial[hash]
         if len(partial) != total or hashlib.sha256(partial).hexdigest() != hash:
-            raise Refused(f"blob {hash[:12]}: content does not match its hash")
+            raise RequestRefused(f"blob {hash[:12]}: content does not match its hash")
         self.complete[hash] = bytes(partial)
         return True
 
     def locations(self, hash: Hash) -> SplitLocations:
-        """Decode a complete blob of split locations. Raise Refused if it holds something else."""
+        """Decode a complete blob of split locations. Raise RequestRefused if it holds something else."""
         if hash not in self._locations:
             self._locations[hash] = decode_locations(self.complete[hash])
         return self._locations[hash]

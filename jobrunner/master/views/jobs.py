@@ -54,7 +54,7 @@ from jobrunner.protocol.tally import JobNotes
 from jobrunner.protocol.values import SHOWN_MAX, EndCause, ResourceRequest, WorkerLoad
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.encoding import big_integers
-from jobrunner.support.errors import Unavailable, UnknownTask
+from jobrunner.support.errors import ClusterUnavailable, UnknownTask
 from jobrunner.support.ids import JobId, SessionId, TaskId, Token
 from jobrunner.support.system.clock import rfc3339
 
@@ -416,11 +416,11 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
 def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: int = PAGE_BYTES) -> Winners:
     """Return a page of the output partitions' winning attempts, from `offset`. The first page has the job's counters.
 
-    All masters return the same result. Raises Unavailable until every partition is sealed (has a winner).
+    All masters return the same result. Raises ClusterUnavailable until every partition is sealed (has a winner).
     """
     job = state.job(job_id)
     if not job.all_sealed():
-        raise Unavailable(f"job {job_id}: not every partition is sealed")
+        raise ClusterUnavailable(f"job {job_id}: not every partition is sealed")
     page, more = _page(_winners_from(state, job, offset), bytes_max)
     counters = {}
     if offset == 0:

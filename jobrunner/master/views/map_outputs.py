@@ -17,7 +17,7 @@ from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.map_outputs import EncodedRows, pack_column, pack_sizes, part_at_offset
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, OutputPlace
 from jobrunner.support.encoding.integers import little_endian
-from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused
 from jobrunner.support.ids import JobId, SessionId, StageName
 
 # Larger parts cost more per byte, and one iteration of the event loop may send dozens.
@@ -57,8 +57,8 @@ class MapOutputsCache:
     def part(self, state: MasterState, request: GetMapOutputs) -> MapOutputsPart:
         """Return the changes since version `request.known` if they are retained, or else a part of the whole table.
 
-        Raises UnknownJob. Raises Unavailable if this master has not reached `request.version`, and Refused if some
-        outputs are lost and no task needs them any more.
+        Raises UnknownJob. Raises ClusterUnavailable if this master has not reached `request.version`, and
+        RequestRefused if some outputs are lost and no task needs them any more.
         """
         job = state.job(request.job)
         stage = _stage_of(state, job, request)
@@ -125,14 +125,14 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     name = f"{request.job}/{request.stage}"
     stage = job.stages.get(request.stage)
     if stage is None:
-        raise Refused(f"job {request.job} has no stage {request.stage}", job=request.job)
+        raise RequestRefused(f"job {request.job} has no stage {request.stage}", job=request.job)
     if not stage.was_complete:
         # Some task has not produced output yet.
-        raise Unavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
+        raise ClusterUnavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
     if stage.version < request.version:
-        raise Unavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")
+        raise ClusterUnavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")
     if not job.output_needed(request.stage) and not stage.outputs.keys() <= state.sessions.live.keys():
-        raise Refused(f"map output of {name} is gone: no partition needs it any more", job=request.job)
+        raise RequestRefused(f"map output of {name} is gone: no partition needs it any more", job=request.job)
     return stage
 
 

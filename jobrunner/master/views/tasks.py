@@ -18,7 +18,7 @@ from jobrunner.protocol.status import Columns, TaskColumns
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.encoding.integers import from_little_endian, little_endian
-from jobrunner.support.errors import Refused, UnknownTask
+from jobrunner.support.errors import RequestRefused, UnknownTask
 from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.support.system.clock import rfc3339
 
@@ -62,7 +62,7 @@ def _to_uint16(column: "array[int]") -> "array[int]":
 def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) -> AttemptList:
     """Return a page of attempts: retained unsuccessful ones first, then running and winning ones.
 
-    Raises UnknownJob, or Refused if `request.after` is not a valid cursor.
+    Raises UnknownJob, or RequestRefused if `request.after` is not a valid cursor.
     """
     job = state.job(request.job)
     dropped = job.unsuccessful_count - len(job.unsuccessful)
@@ -95,7 +95,9 @@ class _AttemptIterator:
     def __iter__(self) -> Iterator[_AttemptGroup]:
         stage, _, number = self._request.after.rpartition("/")
         if not (number or "0").isdecimal() or (stage and self._job.stage(StageName(stage)) is None):
-            raise Refused(f"`after` must be the value of `next` from the previous page, not {self._request.after!r}")
+            raise RequestRefused(
+                f"`after` must be the value of `next` from the previous page, not {self._request.after!r}"
+            )
         if not stage:
             yield from self._unsuccessful(int(number or 0))
         if self._request.failed_only:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
-from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable, error_from_wire
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, SpecError, error_from_wire
 
 # --- envelopes -------------------------------------------------------------------------------------------------------
 # Envelope bodies are opaque here; other packages define them.
@@ -207,15 +207,15 @@ class Channel:
     def call(self, message: msgspec.Struct | bytes, *, now: float, timeout_s: float) -> int:
         """Queue a request and return its id.
 
-        Raises SpecError if it does not fit in a frame, or Unavailable if too many calls are outstanding or the queue is
-        full.
+        Raises SpecError if it does not fit in a frame, or ClusterUnavailable if too many calls are outstanding or the
+        queue is full.
         """
         if len(self._calls.by_id) >= self.calls_max:
-            raise Unavailable(f"{self.calls_max} calls are outstanding on this connection")
+            raise ClusterUnavailable(f"{self.calls_max} calls are outstanding on this connection")
         call = self._last_id + 1
         deadline_ms = min(max(round(timeout_s * 1000), 0), DEADLINE_MS_MAX)
         if not self._enqueue(self._encoder.encode(Request(call, deadline_ms, self._body(message))), call=call):
-            raise Unavailable(f"{self.queue_bytes} bytes are queued on this connection")
+            raise ClusterUnavailable(f"{self.queue_bytes} bytes are queued on this connection")
         self._last_id = call
         self._unsent.add(call)
         self._set_deadline(self._calls, call, now + deadline_ms / 1000)
@@ -284,7 +284,7 @@ class Channel:
         if envelope.id in self._requests.by_id:
             raise BadFrame(f"request {envelope.id} is already in progress")
         if len(self._requests.by_id) >= self.calls_max:
-            refusal = Unavailable(f"{self.calls_max} calls from this peer are outstanding")
+            refusal = ClusterUnavailable(f"{self.calls_max} calls from this peer are outstanding")
             if not self._fail(envelope.id, refusal):
                 raise BadFrame("sends requests without reading replies")
             return False

@@ -9,7 +9,7 @@ A call is retried until it gets a response or its deadline passes:
                                          choose the next master:
                                          the hinted one, else the known leader, else round robin
 
-    deadline passed ──► Unavailable if nothing was sent, Unknown if an attempt may have been executed
+    deadline passed ──► ClusterUnavailable if nothing was sent, OutcomeUnknown if an attempt may have been executed
 
 Every attempt sends the same message with the same ids, so the masters can detect duplicates.
 
@@ -34,7 +34,7 @@ from jobrunner.protocol.rpc.dialer import ClusterSession, Decode, Dialer, OnPush
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.transfer import BlobId, BlobRequest, download, post
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import Denied, NotLeader, Refused, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, Denied, NotLeader, OutcomeUnknown, RequestRefused
 from jobrunner.support.settings.structs import Settings
 
 _MISSED_BEACONS_MAX = 3  # Intervals without a frame after which a master is unresponsive.
@@ -139,9 +139,11 @@ class MasterClient:
         """Send `message` to the leader and return the reply.
 
         `timeout_s` limits each attempt (default: limits.call_timeout_ms) and `deadline_s` the whole call (default:
-        limits.connect_timeout_ms). Unavailable and Unknown are retried, so the request must be idempotent.
+        limits.connect_timeout_ms). ClusterUnavailable and OutcomeUnknown are retried, so the request must be
+        idempotent.
 
-        Raises Unavailable, Unknown, SpecError, Denied (by every master), or the error that the leader raised.
+        Raises ClusterUnavailable, OutcomeUnknown, SpecError, Denied (by every master), or the error that the leader
+        raised.
         """
         limits = self._settings.limits
         if deadline_s is None:
@@ -152,7 +154,7 @@ class MasterClient:
         search = _LeaderSearch(time.monotonic() + deadline_s)
         while (left_s := search.deadline - time.monotonic()) > 0:
             if self._closed:
-                search.failure = Unavailable("the client was closed")
+                search.failure = ClusterUnavailable("the client was closed")
                 break
 
             # A retry too close to the deadline would turn a definite failure into an unknown outcome.
@@ -171,7 +173,7 @@ class MasterClient:
             except NotLeader as error:
                 search.failure = error
                 search.hint = self._process_hint(connection, str(getattr(error, "leader", "")), epoch)
-            except (Unavailable, _AttemptAbandoned) as error:
+            except (ClusterUnavailable, _AttemptAbandoned) as error:
                 search.failure = error
             await self._pause(search, connection)
 
@@ -184,7 +186,7 @@ class MasterClient:
         self._attempts[future] = _CallAttempt(connection, self._tick)
         try:
             return await future
-        except Unknown:
+        except OutcomeUnknown:
             search.sent = True
             raise
         finally:
@@ -221,7 +223,7 @@ class MasterClient:
         search.pauses += 1
         await self._wait_for_change(min(pause_s, max(left_s, 0)))
 
-    def _make_failure(self, search: _LeaderSearch, deadline_s: float) -> Unavailable:
+    def _make_failure(self, search: _LeaderSearch, deadline_s: float) -> ClusterUnavailable:
         failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
         reason = search.failure
         if search.last_address:
@@ -234,8 +236,8 @@ class MasterClient:
         if reason:
             text += f" ({reason})"
         if search.sent:
-            return Unknown(f"{text}; the request may or may not have been executed")
-        return Unavailable(text)
+            return OutcomeUnknown(f"{text}; the request may or may not have been executed")
+        return ClusterUnavailable(text)
 
     def _raise_if_denied(self) -> None:
         failures = [dialer.failure for dialer in self._dialers.values()]
@@ -366,34 +368,39 @@ class MasterClient:
     async def fetch(self, path: str, *, bytes_max: int, timeout_s: float | None = None) -> bytes:
         """Fetch the value at `path` from the leader, falling back to other connected masters.
 
-        Every master eventually stores every blob. Raises the last master's Unavailable, Refused or Denied error.
+        Every master eventually stores every blob. Raises the last master's ClusterUnavailable, RequestRefused or Denied
+        error.
         """
         if timeout_s is None:
             timeout_s = self._settings.limits.call_timeout_ms / 1000
         await self.wait_connected(timeout_s)
-        failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
+        failure: RequestRefused | ClusterUnavailable = ClusterUnavailable(
+            f"no master of {', '.join(self._dialers)} is connected"
+        )
         for address in sorted(self.connected, key=lambda master: master != self.leader_address):
             try:
                 return await fetch(self.session, address, path, bytes_max=bytes_max, timeout_s=timeout_s)
-            except (Refused, Unavailable) as error:
+            except (RequestRefused, ClusterUnavailable) as error:
                 failure = error
         raise failure
 
     async def call_any(self, message: msgspec.Struct) -> msgspec.Struct:
         """Send a read that any master can answer. Followers are asked first, to reduce the leader's load.
 
-        Raises the last master's Unavailable or Refused error.
+        Raises the last master's ClusterUnavailable or RequestRefused error.
         """
         timeout_s = self._settings.limits.call_timeout_ms / 1000
         await self.wait_connected(timeout_s)
-        failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
+        failure: RequestRefused | ClusterUnavailable = ClusterUnavailable(
+            f"no master of {', '.join(self._dialers)} is connected"
+        )
         for address in self._by_preference(leader_first=False):
             connection = self.connection(address)
             if connection is None:
                 continue
             try:
                 return await connection.call(message, timeout_s)
-            except (Refused, Unavailable) as error:
+            except (RequestRefused, ClusterUnavailable) as error:
                 failure = error
         raise failure
 
@@ -407,7 +414,8 @@ class MasterClient:
     async def upload_blob(self, blob: BlobId, file: BinaryIO, size: int) -> None:
         """Store a large blob on a commit quorum of the masters, through any one of them.
 
-        Raises Refused if all masters refuse the blob, or Unavailable if failures persist for limits.connect_timeout_ms.
+        Raises RequestRefused if all masters refuse the blob, or ClusterUnavailable if failures persist for
+        limits.connect_timeout_ms.
         """
         timeout_s = self._settings.limits.connect_timeout_ms / 1000
         deadline = math.inf
@@ -416,18 +424,18 @@ class MasterClient:
             for address in self._by_preference(leader_first=True):
                 try:
                     return await self._upload_to(address, blob, file, size)
-                except (Refused, Unavailable) as error:
+                except (RequestRefused, ClusterUnavailable) as error:
                     errors.append(error)
             deadline = min(deadline, time.monotonic() + timeout_s)
-            if time.monotonic() >= deadline or all(isinstance(error, Refused) for error in errors):
+            if time.monotonic() >= deadline or all(isinstance(error, RequestRefused) for error in errors):
                 raise errors[0]
             await asyncio.sleep(_REDIAL.max_s)
-        raise Unavailable(f"no master of {', '.join(self._dialers)} could be reached for {timeout_s:g} s")
+        raise ClusterUnavailable(f"no master of {', '.join(self._dialers)} could be reached for {timeout_s:g} s")
 
     async def _upload_to(self, address: str, blob: BlobId, file: BinaryIO, size: int) -> None:
         try:
             status = await post(self.session, address, BlobRequest("replicate", blob))
-        except Refused as error:
+        except RequestRefused as error:
             if error.fields.get("status") != HTTPStatus.NOT_FOUND:
                 raise
 

@@ -3,8 +3,8 @@
 A reader task processes frames in order. Replies complete calls, pushes go to the handler, and each request runs in its
 own task. Sending never blocks: a writer task absorbs backpressure from the peer.
 
-When the queue is full, pushes are dropped and calls raise Unavailable. A peer that does not read its replies, or reads
-nothing for session.ttl_ms, is disconnected.
+When the queue is full, pushes are dropped and calls raise ClusterUnavailable. A peer that does not read its replies, or
+reads nothing for session.ttl_ms, is disconnected.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from jobrunner.protocol.rpc.channel import (
 from jobrunner.protocol.rpc.tokens import Grant
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, OutcomeUnknown, RequestRefused, SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system import portability
 from jobrunner.support.system.clock import Clock, SystemClock
@@ -61,7 +61,7 @@ class Handler(Protocol):
         """Return the reply, or raise a JobrunnerError for the caller. Cancelled at the caller's deadline."""
 
     def on_push(self, peer: "Connection", message: msgspec.Struct) -> None:
-        """Handle a pushed message. Raise Refused on a protocol violation to close the connection."""
+        """Handle a pushed message. Raise RequestRefused on a protocol violation to close the connection."""
 
     def on_open(self, peer: "Connection") -> None: ...
 
@@ -71,10 +71,10 @@ class Handler(Protocol):
 
 class RejectingHandler:
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        raise Refused("this peer does not accept requests")
+        raise RequestRefused("this peer does not accept requests")
 
     async def on_request(self, peer: "Connection", message: msgspec.Struct) -> msgspec.Struct:
-        raise Refused("this peer does not accept requests")
+        raise RequestRefused("this peer does not accept requests")
 
     def on_push(self, peer: "Connection", message: msgspec.Struct) -> None:
         pass
@@ -200,7 +200,7 @@ class Connection:
     ) -> "tuple[int, asyncio.Future[msgspec.Struct]]":
         """Send a request. Return its id (for `forget`) and a future for the reply. Raises the same errors as `call`."""
         if not self._open:
-            raise Unavailable(f"the connection to {self.peer} is closed")
+            raise ClusterUnavailable(f"the connection to {self.peer} is closed")
         call = self._channel.call(message, now=self._clock.now(), timeout_s=timeout_s)
         future: asyncio.Future[msgspec.Struct] = self._loop.create_future()
         self._futures[call] = future
@@ -215,8 +215,8 @@ class Connection:
     async def call(self, message: msgspec.Struct | bytes, timeout_s: float) -> msgspec.Struct:
         """Send a request and return the reply.
 
-        Raises Unavailable if it was not sent, Unknown on a disconnect or timeout after it was sent, SpecError if it
-        does not fit in a frame, or the error that the peer raised.
+        Raises ClusterUnavailable if it was not sent, OutcomeUnknown on a disconnect or timeout after it was sent,
+        SpecError if it does not fit in a frame, or the error that the peer raised.
         """
         call, future = self.send_request(message, timeout_s=timeout_s)
         try:
@@ -307,7 +307,7 @@ class Connection:
             except BadFrame as error:
                 if self.role != "client":
                     raise
-                self._respond(envelope.id, envelope, Refused(f"{error}: is the client running another version?"))
+                self._respond(envelope.id, envelope, RequestRefused(f"{error}: is the client running another version?"))
                 return
 
             if self._fast_path is not None:
@@ -322,7 +322,7 @@ class Connection:
     def _receive_push(self, message: msgspec.Struct) -> None:
         try:
             self._handler.on_push(self, message)
-        except Refused as error:
+        except RequestRefused as error:
             raise BadFrame(str(error)) from None
 
     def _decoded(self, body: msgspec.Raw) -> msgspec.Struct:
@@ -379,7 +379,7 @@ class Connection:
             outcome = error
         except Exception:
             logger.exception("%s from %s failed", type(message).__name__, self.peer)
-            outcome = Unavailable(f"{type(message).__name__} failed on the server; see its log")
+            outcome = ClusterUnavailable(f"{type(message).__name__} failed on the server; see its log")
         finally:
             self._tasks.pop(request, None)
         self._respond(request, message, outcome)
@@ -433,11 +433,11 @@ class Connection:
                 task.cancel()
         self._arm_timer()
 
-    def _no_response_error(self, sent: bool, problem: str) -> Unavailable:
+    def _no_response_error(self, sent: bool, problem: str) -> ClusterUnavailable:
         text = f"{self.peer} {problem}"
         if sent:
-            return Unknown(f"{text}; the request may or may not have been executed")
-        return Unavailable(text)
+            return OutcomeUnknown(f"{text}; the request may or may not have been executed")
+        return ClusterUnavailable(text)
 
     # --- shutdown ---
 

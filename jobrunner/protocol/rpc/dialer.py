@@ -32,7 +32,7 @@ from jobrunner.protocol.rpc.tls import Certificates, client_certificates, client
 from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import Denied, JobrunnerError, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, Denied, JobrunnerError, RequestRefused
 from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ async def connect(
     `expects` is the required server identity, or "" for any. `listen_address` is this process's listen address.
     Nothing is received before the caller's next await.
 
-    Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
+    Raises Denied (wrong token, cluster, protocol or identity) or ClusterUnavailable (unreachable or timed out).
     """
     session = ClusterSession(cluster_token, client_certificates(settings.cluster))
     consensus = settings.cluster.consensus, settings.cluster.commit_quorum
@@ -137,7 +137,7 @@ async def connect(
                 wire.send(msgspec.msgpack.encode(hello))
                 welcome = _checked_welcome(await wire.receive(FRAME_BYTES_MAX), hello, address)
     except TimeoutError:
-        raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
+        raise ClusterUnavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
 
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push)
@@ -147,14 +147,14 @@ async def connect(
 
 
 async def open_wire(session: ClusterSession, address: str, path: str = "") -> tuple[Wire, OpeningResponse]:
-    """Open a connection and present the token. The caller must close it. Raises Denied or Unavailable."""
+    """Open a connection and present the token. The caller must close it. Raises Denied or ClusterUnavailable."""
     host, port = split_address(address)
     try:
         reader, writer = await open_stream(host, port, session.context)
     except (OSError, ValueError, OverflowError) as error:
         # The last two mean an invalid name or port.
         text = f"{address} cannot be reached: {_describe_error(error)}"
-        raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
+        raise ClusterUnavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
 
     wire = Wire(reader, writer)
     hint = ""
@@ -173,7 +173,7 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
             reason = await wire.read(min(answer.size, OPENING_BYTES_MAX))
             raise Denied(f"{address}: {reason.decode(errors='replace')}", address=address)
         if answer.status == HTTPStatus.TOO_EARLY:
-            raise Unavailable(f"{address} cannot verify a personal token without a leader", address=address)
+            raise ClusterUnavailable(f"{address} cannot verify a personal token without a leader", address=address)
         if answer.status == HTTPStatus.FORBIDDEN:
             raise Denied(f"{address}: the server rejects this host name", address=address)
     return wire, answer
@@ -187,15 +187,15 @@ def _is_remote(writer: asyncio.StreamWriter) -> bool:
 
 @contextlib.contextmanager
 def _closed_on_error(wire: Wire, address: str, *, hint: str = "") -> Iterator[None]:
-    """Close the connection if the block raises, and convert connection errors to Unavailable."""
+    """Close the connection if the block raises, and convert connection errors to ClusterUnavailable."""
     try:
         yield
     except BaseException as error:
         wire.close()
         if isinstance(error, BadFrame | msgspec.DecodeError):
-            raise Unavailable(f"{address} is neither a master nor a worker", address=address) from None
+            raise ClusterUnavailable(f"{address} is neither a master nor a worker", address=address) from None
         if isinstance(error, OSError):
-            raise Unavailable(f"{address} closed the connection{hint}", address=address) from None
+            raise ClusterUnavailable(f"{address} closed the connection{hint}", address=address) from None
         raise
 
 
@@ -206,7 +206,7 @@ def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
         raise Denied(f"{address} does not speak protocol {PROTOCOL}: {error}", address=address) from None
     if isinstance(response, Rejection):
         if response.for_now:
-            raise Unavailable(f"{address}: {response.reason}", address=address)
+            raise ClusterUnavailable(f"{address}: {response.reason}", address=address)
         raise Denied(f"{address}: {response.reason}", address=address)
     # A client configured with only addresses and a token has no cluster id. The accepted token is proof enough.
     if response.protocol != hello.protocol or hello.cluster_id not in ("", response.cluster_id):
@@ -221,22 +221,22 @@ def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
 async def fetch(session: ClusterSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
     """Return the bytes that a server offers at `path`, such as a blob (see `RpcServer.values`).
 
-    Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,
-    or larger than `bytes_max`).
+    Raises ClusterUnavailable (unreachable, truncated or server error), Denied, or RequestRefused (not found, with a
+    `status` field, or larger than `bytes_max`).
     """
     try:
         async with asyncio.timeout(timeout_s):
             wire, answer = await open_wire(session, address, path)
             with _closed_on_error(wire, address):
                 if answer.status == HTTPStatus.NOT_FOUND:
-                    raise Refused(f"{address} has no {path}", address=address, status=answer.status)
+                    raise RequestRefused(f"{address} has no {path}", address=address, status=answer.status)
                 if answer.status != HTTPStatus.OK:
-                    raise Unavailable(f"{address}: GET {path} returned status {answer.status}", address=address)
+                    raise ClusterUnavailable(f"{address}: GET {path} returned status {answer.status}", address=address)
                 if answer.size > bytes_max:
-                    raise Refused(f"{address}: {path} is larger than {bytes_max} bytes", address=address)
+                    raise RequestRefused(f"{address}: {path} is larger than {bytes_max} bytes", address=address)
                 value = await wire.read(answer.size)
     except TimeoutError:
-        raise Unavailable(f"{address}: GET {path} took longer than {timeout_s:g} s", address=address) from None
+        raise ClusterUnavailable(f"{address}: GET {path} took longer than {timeout_s:g} s", address=address) from None
     wire.close()
     return value
 
@@ -315,7 +315,7 @@ class Dialer:
         self._run_callback(self._on_up, connection)
         await connection.closed.wait()
         self.connection = None
-        self.failure = Unavailable(f"the connection to {connection.peer} was lost")
+        self.failure = ClusterUnavailable(f"the connection to {connection.peer} was lost")
         self._run_callback(self._on_down, connection)
         if self._loop.time() - connected_at >= self._backoff.max_s:
             self._redials = 0

@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant
-from jobrunner.support.errors import Denied, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, Denied
 
 http_logger = logging.getLogger(__name__)  # aiohttp's messages, mostly handler tracebacks.
 http_logger.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
@@ -61,7 +61,7 @@ def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: I
             if grant is not None and frontend is None:
                 grant.require(getattr(request.match_info.handler, "role", None))
                 request[GRANT] = grant
-        except (Denied, Unavailable) as error:
+        except (Denied, ClusterUnavailable) as error:
             status = HTTPStatus.UNAUTHORIZED if isinstance(error, Denied) else HTTPStatus.SERVICE_UNAVAILABLE
             refusal = web.Response(status=status)
             refusal.force_close()

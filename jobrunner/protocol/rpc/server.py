@@ -42,7 +42,7 @@ from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, 
 from jobrunner.protocol.rpc.transfer import send_value
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.errors import Denied, JobrunnerError, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, Denied, JobrunnerError, SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import Clock
 
@@ -98,7 +98,8 @@ class RpcServer:
         self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A path that ends in "/" is a prefix.
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
         self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Streams open to the role `submit`.
-        # Returns the number that a user's tokens must carry, which a revocation increases. May raise Unavailable.
+        # Returns the number that a user's tokens must carry, which a revocation increases. May raise
+        # ClusterUnavailable.
         self.generation: Callable[[str], Awaitable[int]] | None = None
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
@@ -152,7 +153,7 @@ class RpcServer:
         return bool(self._settings.cluster.tls_ca) and not (transport and transport.get_extra_info("peercert"))
 
     async def identify(self, token: str, transport: asyncio.BaseTransport | None) -> Grant | None:
-        """Return the grant of a personal token, or None for the cluster token. Raises Denied or Unavailable."""
+        """Return the grant of a personal token, or None for the cluster token. Raises Denied or ClusterUnavailable."""
         if claims_of(token) is not None:
             grant = self._signer.read(GrantKind.TOKEN, token, time.time())
             await self.check_valid(grant)
@@ -164,9 +165,9 @@ class RpcServer:
         return None
 
     async def check_valid(self, grant: Grant) -> None:
-        """Raise Denied if a token has expired or was revoked, and Unavailable if that is unknown."""
+        """Raise Denied if a token has expired or was revoked, and ClusterUnavailable if that is unknown."""
         if self.generation is None:
-            raise Unavailable("this process is still starting")
+            raise ClusterUnavailable("this process is still starting")
         grant.check_expiry(time.time())
         grant.check_generation(await self.generation(grant.user))
 
@@ -239,7 +240,7 @@ class RpcServer:
             grant = await self.identify(opening.cluster_token, wire.transport)
             if grant is not None and opening.path:
                 grant.require(AccessRole.SUBMIT if opening.path in self.submit_streams else None)
-        except (Denied, Unavailable) as error:
+        except (Denied, ClusterUnavailable) as error:
             status = HTTPStatus.UNAUTHORIZED if isinstance(error, Denied) else HTTPStatus.TOO_EARLY
             with suppress(OSError):
                 wire.answer(status, str(error).encode())
@@ -259,7 +260,7 @@ class RpcServer:
         """Close the connection if its personal token becomes invalid during the block."""
 
         async def watch(grant: Grant) -> None:
-            with suppress(Denied, Unavailable):
+            with suppress(Denied, ClusterUnavailable):
                 while True:
                     await asyncio.sleep(_RECHECK_S)
                     await self.check_valid(grant)

@@ -23,7 +23,7 @@ import msgspec
 from jobrunner.protocol.rpc.channel import OPENING_BYTES_MAX, BadFrame, OpeningResponse
 from jobrunner.protocol.rpc.dialer import ClusterSession, open_wire
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.errors import CorruptData, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CorruptData, RequestRefused
 from jobrunner.support.ids import Hash, JobId
 from jobrunner.support.system.files import TEMPORARY, name_in_errors
 from jobrunner.support.system.portability import sync_data
@@ -69,7 +69,7 @@ def _written_atomically(path: str) -> Iterator[str]:
 
 
 async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durable: bool) -> None:
-    """Write a body of `size` bytes to `path`. Raises Unavailable if it is truncated, CorruptData or OSError."""
+    """Write a body of `size` bytes to `path`. Raises ClusterUnavailable if it is truncated, CorruptData or OSError."""
     digest = hashlib.sha256()
 
     def write(chunk: bytes, end: int) -> None:
@@ -154,24 +154,25 @@ async def download(
 ) -> None:
     """Store a blob at `path`, from the first of these masters that has an intact copy.
 
-    With `is_durable`, which only masters use, the blob is transferred compressed and synced to disk. Raises Unavailable
-    if a master that may have a copy is unreachable or busy, else Refused, CorruptData or OSError.
+    With `is_durable`, which only masters use, the blob is transferred compressed and synced to disk. Raises
+    ClusterUnavailable if a master that may have a copy is unreachable or busy, else RequestRefused, CorruptData or
+    OSError.
     """
-    failure: Exception = Unavailable("no master is connected")
+    failure: Exception = ClusterUnavailable("no master is connected")
     request = BlobRequest("get compressed" if is_durable else "get", blob)
     for number, address in enumerate(addresses):
         try:
             async with _open_request(session, address, request) as wire:
                 answer = await _read_answer(wire, address)
                 if answer.size > bytes_max:
-                    raise Refused(f"{address}: blob {blob.hash[:12]} exceeds limits.job_data_bytes_max")
+                    raise RequestRefused(f"{address}: blob {blob.hash[:12]} exceeds limits.job_data_bytes_max")
                 read: ReadChunk = wire.read
                 if is_durable:
                     read = partial(_read_compressed, wire)
                 return await receive(read, answer.size, blob.hash, path, is_durable=is_durable)
-        except (Unavailable, Refused, CorruptData) as error:
-            # Prefer Unavailable, which callers retry.
-            if number == 0 or not isinstance(failure, Unavailable):
+        except (ClusterUnavailable, RequestRefused, CorruptData) as error:
+            # Prefer ClusterUnavailable, which callers retry.
+            if number == 0 or not isinstance(failure, ClusterUnavailable):
                 failure = error
     raise failure
 
@@ -179,7 +180,7 @@ async def download(
 async def post(session: ClusterSession, address: str, request: BlobRequest, body: BinaryIO | None = None) -> int:
     """Send a request, and `body` if the master asks for it. Return the status: 200 if done, 202 if in progress.
 
-    Raises Unavailable, Denied, or Refused with the field `status`.
+    Raises ClusterUnavailable, Denied, or RequestRefused with the field `status`.
     """
     async with _open_request(session, address, request) as wire:
         answer = await _read_answer(wire, address)
@@ -214,7 +215,7 @@ async def _open_request(session: ClusterSession, address: str, request: BlobRequ
     try:
         if answer.status != HTTPStatus.OK:
             # This master is new, and has yet to join its group.
-            raise Refused(f"master {address} stores no blobs yet", address=address, status=answer.status)
+            raise RequestRefused(f"master {address} stores no blobs yet", address=address, status=answer.status)
         with _network_errors(address):
             wire.send(msgspec.msgpack.encode(request))
         yield wire
@@ -231,8 +232,8 @@ async def _read_answer(wire: Wire, address: str) -> OpeningResponse:
             reason = await wire.read(min(answer.size, _REASON_BYTES_MAX))
     text = f"master {address}: {reason.decode(errors='replace') or 'no such blob'}"
     if answer.status == HTTPStatus.SERVICE_UNAVAILABLE:
-        raise Unavailable(text, address=address)
-    raise Refused(text, address=address, status=answer.status)
+        raise ClusterUnavailable(text, address=address)
+    raise RequestRefused(text, address=address, status=answer.status)
 
 
 @contextlib.contextmanager
@@ -240,6 +241,6 @@ def _network_errors(subject: str) -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        raise Unavailable(f"{subject}: the transfer stalled for {STALL_S:g} s") from None
+        raise ClusterUnavailable(f"{subject}: the transfer stalled for {STALL_S:g} s") from None
     except (BadFrame, msgspec.DecodeError, OSError) as error:
-        raise Unavailable(f"{subject}: the transfer failed: {error}") from None
+        raise ClusterUnavailable(f"{subject}: the transfer failed: {error}") from None

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.cluster_file import unedited_settings
 from jobrunner.support.settings.sources import (
     Overrides,
@@ -117,10 +117,10 @@ def _validate_in_child(sources: list[SettingsSource]) -> Settings:
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise Unavailable(f"cannot validate the settings: {error}") from error
+        raise ClusterUnavailable(f"cannot validate the settings: {error}") from error
     if child.returncode:
         last_line = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise Unavailable(f"cannot validate the settings: exit status {child.returncode}: {last_line}")
+        raise ClusterUnavailable(f"cannot validate the settings: exit status {child.returncode}: {last_line}")
     result = pickle.loads(child.stdout)
     if isinstance(result, str):
         raise SpecError(result)

@@ -53,12 +53,12 @@ from jobrunner.protocol.worker import (
     Verdict,
 )
 from jobrunner.support.errors import (
+    ClusterUnavailable,
     CorruptData,
     DirectoryCopied,
     JobEnded,
     JobrunnerError,
-    Refused,
-    Unavailable,
+    RequestRefused,
     UnknownJob,
 )
 from jobrunner.support.failpoints import failpoint
@@ -104,7 +104,7 @@ _RETRY_S = 0.5
 # How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
 _EXIT_WAIT_S = 30.0
 
-# Maximum rejected fetches. Fetches that raise Unavailable are limited by time instead.
+# Maximum rejected fetches. Fetches that raise ClusterUnavailable are limited by time instead.
 _REFUSALS_MAX = 60
 
 # Buffered until the session starts. The leader resends any that are dropped.
@@ -495,9 +495,9 @@ class Agent:
                 return self._fail(start, failure.cause, failure.message, failure.traceback)
             except (UnknownJob, JobEnded) as error:
                 return self._fail(start, EndCause.OPERATOR, str(error))
-            except (Unavailable, CorruptData, Refused) as error:
+            except (ClusterUnavailable, CorruptData, RequestRefused) as error:
                 # Another master may have an intact copy.
-                if not isinstance(error, Unavailable):
+                if not isinstance(error, ClusterUnavailable):
                     refusals += 1
                 failing_since = failing_since or time.monotonic()
                 if refusals > _REFUSALS_MAX or not self._session.may_retry(failing_since):
@@ -649,7 +649,7 @@ class Agent:
         """Pass a slot's request for rate limit permits to the leader. Without a leader, tell the slot to ask again."""
         try:
             response = await self._masters.call(request, deadline_s=RESERVE_TIMEOUT_S, timeout_s=RESERVE_TIMEOUT_S)
-        except (Unavailable, JobEnded):
+        except (ClusterUnavailable, JobEnded):
             self._pool.respond(slot, ipc.CallsGranted(_TICK_S, 0))
         except JobrunnerError as error:
             self._pool.respond(slot, ipc.CallsGranted(0.0, 0, str(error)))

@@ -34,7 +34,7 @@ from jobrunner.protocol.worker import (
     Start,
     Winners,
 )
-from jobrunner.support.errors import JobrunnerError, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, RequestRefused
 from jobrunner.support.ids import Hash, JobId, StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import make_directories, write_atomically
@@ -103,10 +103,10 @@ class ArtifactCache:
         """Fetch a plan as an ordinary blob, or else as a large blob. The worker does not know which it is."""
         try:
             return await self.blob(plan)
-        except (Refused, Unavailable) as error:
+        except (RequestRefused, ClusterUnavailable) as error:
             try:
                 return await self.large_blob(job, plan)
-            except Refused:
+            except RequestRefused:
                 raise error from None
 
     async def large_blob(self, job: JobId, blob: Hash) -> str:

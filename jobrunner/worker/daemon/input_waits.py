@@ -21,7 +21,7 @@ from jobrunner.protocol.map_outputs import is_worth_fetching, moved_outputs
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import AttemptFailure
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import AttemptTable
@@ -118,7 +118,7 @@ class InputWaits:
         message = f"cannot update the locations of the output of {stage}: {error}"
         logger.info("%s: %s", job, message)
         for wait in self._pending_waits_for(job, stage):
-            if not isinstance(error, Unavailable) or not self._may_retry(wait.polled_at):
+            if not isinstance(error, ClusterUnavailable) or not self._may_retry(wait.polled_at):
                 failed = AttemptFailure(wait.attempt, wait.request.token, EndCause.STORAGE, message)
                 self._perform(self._core.ended(failed))
 

@@ -30,12 +30,12 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, WorkerLoad
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import (
+    ClusterUnavailable,
     Denied,
     DirectoryCopied,
     JobrunnerError,
-    Refused,
+    RequestRefused,
     SessionEnded,
-    Unavailable,
     UnknownJob,
 )
 from jobrunner.support.failpoints import failpoint
@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
 
-# How long a request that raises Unavailable is retried while there is a leader.
+# How long a request that raises ClusterUnavailable is retried while there is a leader.
 _UNAVAILABLE_S_MAX = 600.0
 
 _CLEAN_UP_POLL_S = 1.0
@@ -121,7 +121,7 @@ class MasterSession:
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
 
     def may_retry(self, since: float) -> bool:
-        """Return whether to retry a request that has raised Unavailable since the monotonic time `since`.
+        """Return whether to retry a request that has raised ClusterUnavailable since the monotonic time `since`.
 
         Attempts must survive an outage of the masters of any length, so the time limit restarts after each outage.
         """
@@ -203,7 +203,7 @@ class MasterSession:
                 )
             except (SessionEnded, Denied):
                 raise
-            except (Unavailable, Refused) as error:
+            except (ClusterUnavailable, RequestRefused) as error:
                 logger.debug("heartbeat: %s", error)
                 self._leaderless_at = time.monotonic()
             else:
@@ -298,7 +298,7 @@ class MasterSession:
             except UnknownJob:
                 # The job finished long ago.
                 break
-            except (Unavailable, Refused) as error:
+            except (ClusterUnavailable, RequestRefused) as error:
                 logger.warning("%s: its staging directory may be left behind: %s", plan.job, error)
                 return
             assert isinstance(status, JobStatus), status
@@ -343,7 +343,7 @@ class MasterSession:
                 response = await self._masters.call(message)
             except (SessionEnded, Denied, DirectoryCopied):
                 raise
-            except (Unavailable, Refused) as error:
+            except (ClusterUnavailable, RequestRefused) as error:
                 logger.warning("%s: %s", type(message).__name__, error)
                 self._check_directory()
                 await asyncio.sleep(_RETRY_S)

@@ -62,7 +62,10 @@ class WorkerParts(msgspec.Struct, frozen=True):
     totals: WorkerTotals
 
     async def token_generation(self, user: str) -> int:
-        """Ask the masters for the generation of a user's tokens, which a revocation increases. Raises Unavailable."""
+        """Ask the masters for the generation of a user's tokens, which a revocation increases.
+
+        Raises ClusterUnavailable.
+        """
         request = ReadKeys(generation_key(user), exact=True)
         keys = await self.masters.call(request, deadline_s=self.config.settings.probe_timeout_s)
         assert isinstance(keys, KeyPage)

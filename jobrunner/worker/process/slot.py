@@ -55,7 +55,7 @@ from jobrunner.protocol.worker import (
     Start,
 )
 from jobrunner.support.encoding.integers import divide_up
-from jobrunner.support.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CommitRefused, JobrunnerError, NonRetryableError
 from jobrunner.support.ids import Token
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.worker.core.attempts import USER_KINDS
@@ -136,7 +136,10 @@ class SlotProcess:
         self._agent.send(ipc.StoreDelayed(token, reason[:TEXT_CHARS_MAX], seconds))
 
     def _reserve_calls(self, limits: CallLimits, count: int) -> Reservation:
-        """Ask the leader, through the agent, to permit calls of a rate-limited function. Thread-safe. Raises Fatal."""
+        """Ask the leader, through the agent, to permit calls of a rate-limited function.
+
+        Thread-safe. Raises NonRetryableError.
+        """
         current = task()
         with self._request_lock:
             self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, count)))
@@ -146,10 +149,10 @@ class SlotProcess:
                 current.progress()
             grant = self._agent.receive_one()
         if grant is None:
-            raise Unavailable("the worker has stopped")
+            raise ClusterUnavailable("the worker has stopped")
         assert isinstance(grant, ipc.CallsGranted), grant
         if grant.refusal:
-            raise Fatal(f"rate_limit: the masters refuse to grant calls: {grant.refusal}")
+            raise NonRetryableError(f"rate_limit: the masters refuse to grant calls: {grant.refusal}")
         return Reservation(grant.delay_s, grant.count)
 
     def _wait_for_outputs(self, token: Token, missing: MissingOutputs) -> MapOutputs:
@@ -174,7 +177,7 @@ class SlotProcess:
             while isinstance(response, ipc.CallsGranted):
                 response = self._agent.receive_one()
         if response is None:
-            raise Unavailable("the worker has stopped")
+            raise ClusterUnavailable("the worker has stopped")
         return response
 
     def _execute(self, run: ipc.ExecuteAttempt) -> ipc.AttemptFinished:

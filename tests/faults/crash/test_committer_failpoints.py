@@ -15,7 +15,7 @@ from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.directory.maintenance import recover
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, Refused, StorageFailed
+from jobrunner.support.errors import CommitRefused, RequestRefused, StorageFailed
 from jobrunner.support.failpoints import NAMES, arm
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
@@ -140,7 +140,7 @@ def test_crash_in_setup_or_attempt_loses_only_that_attempt(output: Path, name: s
     assert not output.exists()
     commit.set_up()
     if name in ("commit.attempt.written", "commit.attempt.synced") and crash is by_signal:
-        with pytest.raises(Refused, match="has run before"):
+        with pytest.raises(RequestRefused, match="has run before"):
             commit.open_attempt(0, 0, 1)
     commit.publish(Winners([run_attempt(commit, 0, attempt=1, token=2, text="second\n")], {}))
     commit.clean_up()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner import Client, Compacted, JobrunnerError, Unavailable, Unknown
+from jobrunner import Client, ClusterUnavailable, JobrunnerError, OutcomeUnknown, RevisionCompacted
 from jobrunner.client.remote.kv import Delete, Put
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.testing.local import wait_until
@@ -259,7 +259,7 @@ def test_watch_from_compacted_revision_fails_on_every_leader(running: World) -> 
         for number in range(1, 40):
             put(client, f"watched/{number}", "x" * 1000)
         for _ in range(2):
-            with pytest.raises(Compacted) as caught:
+            with pytest.raises(RevisionCompacted) as caught:
                 next(client.kv.watch("watched/", revision=first))
             assert caught.value.fields["compacted"] >= first
             client.transfer()
@@ -280,14 +280,14 @@ def test_request_without_response_reports_unknown_outcome(running: World) -> Non
         def is_answered() -> bool:
             try:
                 return bool(put(client, "perhaps", "before"))
-            except Unavailable:
+            except ClusterUnavailable:
                 # The short timeout can expire on a busy machine.
                 return False
 
         wait_until(is_answered, what="a timely response")
         # Requests arrive, responses do not.
         running.network.cut(*((each, OTHERS) for each in range(3)))
-        with pytest.raises(Unknown):
+        with pytest.raises(OutcomeUnknown):
             put(client, "perhaps", "after")
         running.network.heal()
         running.wait_healthy()

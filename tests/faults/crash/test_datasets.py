@@ -173,7 +173,7 @@ def test_records_of_mixed_types_survive_kills_and_resume(tmp_path: Path) -> None
             waiting.touch()
             jr.task().progress()
             time.sleep(0.02)
-        raise jr.Fatal("a bug")
+        raise jr.NonRetryableError("a bug")
 
     names = jr.from_items([{"id": 7, "name": "seven"}])
     rows = jr.from_items(range(400)).map(parse).distinct("id").join(names, "id", how="left").sort("id", descending=True)
@@ -203,7 +203,7 @@ def test_sampled_and_spread_rows_survive_a_kill_and_resume(tmp_path: Path) -> No
     def label(row: dict[str, int]) -> int:
         while row["id"] > 550 and not fixed.exists():
             if gate.exists():
-                raise jr.Fatal("an outage")
+                raise jr.NonRetryableError("an outage")
             waiting.touch()
             jr.task().progress()
             time.sleep(0.02)
@@ -280,7 +280,7 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
         number: int
 
     def crash(record: Kept) -> None:
-        raise jr.Fatal("a bug")
+        raise jr.NonRetryableError("a bug")
 
     ordered = jr.from_items(range(4)).map(Kept).sort("number")
     with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
@@ -367,7 +367,7 @@ def test_table_has_the_same_rows_in_the_same_order_after_its_shuffles_are_lost(t
 @pytest.mark.extended
 def test_resumed_table_reuses_only_what_an_edit_has_left_unchanged(tmp_path: Path) -> None:
     def crash(row: object) -> None:
-        raise jr.Fatal("a bug")
+        raise jr.NonRetryableError("a bug")
 
     def totals(*, value: Any = c("value") + 1, below: int = 3_900, factor: int = 1) -> Table:
         numbers = _numbers(tmp_path / "numbers", factor=factor)
@@ -399,7 +399,7 @@ def test_polars_expression_is_resumed_only_if_unchanged(tmp_path: Path, monkeypa
     pl = pytest.importorskip("polars")
 
     def crash(row: object) -> None:
-        raise jr.Fatal("a bug")
+        raise jr.NonRetryableError("a bug")
 
     def months(format: str) -> Table:
         # Polars does not print the format, so the two plans look the same.
@@ -430,7 +430,7 @@ def _two_rows() -> Table:
 
 
 def _huge_case(name: str, pipeline: Callable[[Table], Table], expected: float) -> object:
-    marks = [pytest.mark.extended] * (name not in ("join", "Distinct"))
+    marks = [pytest.mark.extended] * (name not in ("join", "CountDistinct"))
     return pytest.param(pipeline, expected, id=name, marks=marks)
 
 
@@ -438,7 +438,9 @@ def _huge_case(name: str, pipeline: Callable[[Table], Table], expected: float) -
     ("pipeline", "expected"),
     [
         _huge_case("join", lambda rows: _characters(_two_rows().join(rows, "key", how="outer")), 2_000 * HUGE_ROWS),
-        _huge_case("Distinct", lambda rows: rows.groupby("key").aggregate(result=jr.Distinct("text")), HUGE_ROWS),
+        _huge_case(
+            "CountDistinct", lambda rows: rows.groupby("key").aggregate(result=jr.CountDistinct("text")), HUGE_ROWS
+        ),
         _huge_case("sort", lambda rows: _characters(rows.sort("key").filter(bool)), 1_000 * HUGE_ROWS),
         _huge_case(
             "map_groups",

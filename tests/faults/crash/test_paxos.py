@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner import Client, Unavailable
+from jobrunner import Client, ClusterUnavailable
 from jobrunner.cluster.local import start_daemons, start_error
 from jobrunner.protocol.status import ConsensusInfo
 from jobrunner.support.errors import SpecError
@@ -99,7 +99,7 @@ def test_three_of_five_masters_elect_no_leader_with_commit_quorum_of_two(tmp_pat
         directory = cluster._cluster
         start_daemons(directory, [("master", directory.master(master_id)) for master_id in others])
         with Client.from_dir(cluster.directory, settings={"limits.connect_timeout_ms": 15_000}) as client:
-            with pytest.raises(Unavailable):
+            with pytest.raises(ClusterUnavailable):
                 client.kv.get("x")
         start_daemons(directory, [("master", directory.master(follower))])
         assert value_of(cluster.client, "x") == b"on two disks"

@@ -40,9 +40,9 @@ def endless_waits(client: jr.AsyncClient, job: str) -> Waits:
 
 
 def errors_of(futures: dict[str, Future[object]]) -> dict[str, type]:
-    """Return the type of each failed wait's error. Unknown counts as its base class, Unavailable."""
+    """Return the type of each failed wait's error. OutcomeUnknown counts as its base class, ClusterUnavailable."""
     types = {name: type(error) for name, future in futures.items() if (error := future.exception(100))}
-    return {name: jr.Unavailable if kind is jr.Unknown else kind for name, kind in types.items()}
+    return {name: jr.ClusterUnavailable if kind is jr.OutcomeUnknown else kind for name, kind in types.items()}
 
 
 def test_waits_outlast_an_election_and_end_in_time(tmp_path: Path) -> None:
@@ -78,5 +78,5 @@ def test_waits_outlast_an_election_and_end_in_time(tmp_path: Path) -> None:
             for_tasks = threads.submit(cluster.wait_for_tasks, handle, 1, timeout=0.2)
             assert "no master" in jobrunner(cluster.directory, "wait", handle.id[:6], "--timeout", "0.1", status=3)
             assert isinstance(for_tasks.exception(100), TimeoutError)
-            assert errors_of(brief) == timed_out | dict.fromkeys(LOCK_WAITS, jr.Unavailable)
-            assert errors_of(endless) == dict.fromkeys(endless, jr.Unavailable)
+            assert errors_of(brief) == timed_out | dict.fromkeys(LOCK_WAITS, jr.ClusterUnavailable)
+            assert errors_of(endless) == dict.fromkeys(endless, jr.ClusterUnavailable)

@@ -24,7 +24,7 @@ from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, Channel
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.protocol.worker import Instruct
 from jobrunner.support.encoding import big_integers
-from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.errors import JobrunnerError, RequestRefused
 from jobrunner.support.ids import Epoch, SessionId
 from jobrunner.support.settings.structs import ClusterSection, LimitsSection, Settings
 
@@ -79,7 +79,7 @@ class FuzzedMaster:
         """Apply a command to both replicas. Return its result or error."""
         data = encode_entry(CommandEntry(self.state.level, self.wall_ms(), Epoch(self.epoch), command))
         if len(data) > ConsensusSettings().bulk_bytes_max:
-            return Refused("the proposal is too large")
+            return RequestRefused("the proposal is too large")
         result = apply_entry(self.state, decode_entry(data))
         assert repr(apply_entry(self.replica, decode_entry(data))) == repr(result)
         if not isinstance(result, JobrunnerError):
@@ -136,7 +136,7 @@ class FuzzedMaster:
         pass
 
     async def transfer(self, slot: int) -> int:
-        raise Refused(f"master {slot} is not a voter")
+        raise RequestRefused(f"master {slot} is not a voter")
 
     async def _group(self, message: object) -> MasterList:
         return MasterList(0, [])

@@ -36,7 +36,7 @@ from jobrunner.protocol.worker import (
     Start,
     WorkerHeartbeat,
 )
-from jobrunner.support.errors import Refused, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused, SpecError
 from jobrunner.support.ids import JobId, SessionId, StageName, job_id_from_number
 from jobrunner.support.spec.column_types import merge_schemas
 from jobrunner.support.spec.plan_values import DataHost
@@ -162,7 +162,7 @@ def test_unvalidated_schemas_merge_without_exception() -> None:
 def test_locations_that_expand_to_gigabytes_are_rejected() -> None:
     hosts = [[DataHost(f"host{number}")] for number in range(1_000)]
     check_locations(encode_locations(hosts), splits=1_000)
-    with pytest.raises(Refused, match="too large"):
+    with pytest.raises(RequestRefused, match="too large"):
         check_locations(encode_locations(hosts), splits=10)
 
 
@@ -250,7 +250,7 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
     # From here on, the replica is restored from a snapshot.
     scene.check()
     inject_bug(monkeypatch, ZeroDivisionError())
-    with pytest.raises(Unavailable):
+    with pytest.raises(ClusterUnavailable):
         scene.report(*items)
     scene.check()
     assert scene.apply(EndAttempts(scene.workers[0], list(items))) == ["won", "gone", "won"]

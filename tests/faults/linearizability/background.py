@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from jobrunner import Client, Unavailable
+from jobrunner import Client, ClusterUnavailable
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.locks import KeyChange
@@ -87,7 +87,7 @@ def _with_retries(work: Callable[[], T]) -> T:
     while True:
         try:
             return work()
-        except Unavailable:
+        except ClusterUnavailable:
             if time.monotonic() > deadline:
                 raise
 
@@ -110,7 +110,7 @@ class Watch:
                         self._changes.append(change)
                         if change.key == _LAST_KEY:
                             return
-                except Unavailable:
+                except ClusterUnavailable:
                     # Each revision is a single change here, so none is split.
                     continue
 

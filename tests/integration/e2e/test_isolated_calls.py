@@ -180,7 +180,7 @@ def look_up(number: int) -> dict[str, object]:
 
 def check(key: int, rows):
     if not os.path.exists(jr.param("directory") + "/fixed"):
-        raise jr.Fatal("not yet")
+        raise jr.NonRetryableError("not yet")
     return rows
 
 
@@ -260,7 +260,7 @@ class Buffered:
     def __call__(self, number: int) -> int:
         self.seen.append(number)
         if number < 0:
-            raise jr.Fatal("negative")
+            raise jr.NonRetryableError("negative")
         return number
 
     async def close_slot(self) -> None:

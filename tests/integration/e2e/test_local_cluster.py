@@ -13,7 +13,7 @@ from msgspec.structs import replace
 import jobrunner as jr
 from jobrunner.protocol.client import WaitJob
 from jobrunner.protocol.rpc.client import MasterClient
-from jobrunner.support.errors import Unknown
+from jobrunner.support.errors import OutcomeUnknown
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, make_text
@@ -61,7 +61,7 @@ def test_waits_outlast_an_abandoned_long_poll(
     async def abandon_polls(client: MasterClient, message: msgspec.Struct, **limits: float) -> msgspec.Struct:
         if isinstance(message, WaitJob) and message.timeout_ms:
             await asyncio.sleep(0.05)
-            raise Unknown("the deadline has passed")
+            raise OutcomeUnknown("the deadline has passed")
         return await call(client, message, **limits)
 
     monkeypatch.setattr(MasterClient, "call", abandon_polls)

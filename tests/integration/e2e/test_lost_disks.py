@@ -13,7 +13,7 @@ from jobrunner.client.remote.client import Client
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
-from jobrunner.support.errors import CorruptData, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CorruptData, SpecError
 from jobrunner.support.system.clock import wall_ms
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.service_units import daemon, exec_start, machines, start_pod
@@ -107,7 +107,7 @@ def whole_group(client: Client) -> ClusterInfo | None:
     """Return the cluster status if three voting masters are running, else None."""
     try:
         info = client.cluster()
-    except Unavailable:
+    except ClusterUnavailable:
         return None
     return info if sorted(one.role for one in info.masters) == ["follower", "follower", "leader"] else None
 
@@ -157,7 +157,7 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
             if order != "both at once":
                 wait_until(lambda master_id=master_id: says_it_runs(three, master_id), what=f"master {master_id}")  # type: ignore[misc]
 
-        with Client.from_dir(three.files, settings=IMPATIENT) as other, pytest.raises(Unavailable):
+        with Client.from_dir(three.files, settings=IMPATIENT) as other, pytest.raises(ClusterUnavailable):
             other.kv.put("lost", b"")
 
         three.signal(leader.id, signal.SIGCONT)

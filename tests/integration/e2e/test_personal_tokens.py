@@ -26,7 +26,7 @@ from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.dialer import ClusterSession, connect, fetch
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
-from jobrunner.support.errors import Denied, Refused
+from jobrunner.support.errors import Denied, RequestRefused
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing.local import LocalCluster
@@ -148,7 +148,7 @@ def test_personal_token_cannot_act_as_a_daemon(team: Team) -> None:
             assert team.get(token, team.master, path) == 401
         blob = transfer.BlobId(job_id_from_number(1), "0" * 64)
         for action in ("get", "get compressed", "copy"):
-            with pytest.raises(Refused, match="needs the cluster token"):
+            with pytest.raises(RequestRefused, match="needs the cluster token"):
                 await transfer.post(session, team.master, transfer.BlobRequest(action, blob))
         async with session.client as http, http.post(session.url(team.worker, "/blocks")) as response:
             assert response.status == 401

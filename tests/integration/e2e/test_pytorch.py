@@ -90,7 +90,7 @@ WEIGHTS = torch.ones(3)
 
 def score(id):
     if id == 2 and not os.path.exists("fixed"):
-        raise jr.Fatal("not yet")
+        raise jr.NonRetryableError("not yet")
     return {"score": (torch.rand(3) if id else WEIGHTS).sum().item()}
 
 if __name__ == "__main__":

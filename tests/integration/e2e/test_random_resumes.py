@@ -69,13 +69,13 @@ def optional():
 
 def parse(line):
     if line == "stop":
-        raise jr.Fatal("the first run ends here")
+        raise jr.NonRetryableError("the first run ends here")
     words = line.split()
     return [({key}, len(word) + {map_terms}) for word in words]
 
 def total(key, values):
     if os.path.exists("stop") and jr.task().partition > 0:  # No fingerprint sees this, so reduces can be reused too.
-        raise jr.Fatal("the first run ends here")
+        raise jr.NonRetryableError("the first run ends here")
     return [(key, sum(values) + {reduce_terms})]
 
 job = {job}

@@ -239,7 +239,7 @@ WORDS = [f"word {number}" for number in range(20)]
 
 def parse(line):
     if line == "stop":
-        raise jr.Fatal("a bad line")
+        raise jr.NonRetryableError("a bad line")
     yield KEY, 1
 
 if __name__ == "__main__":

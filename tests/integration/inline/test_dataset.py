@@ -222,7 +222,7 @@ def test_records_of_any_type_come_back_from_collect() -> None:
 
 def test_reducers_with_a_field_skip_none_and_missing_values() -> None:
     totals = jr.from_items([*ORDERS, {"customer": "bob"}]).groupby("customer")
-    reducers: Any = {"sum": jr.Sum, "mean": jr.Mean, "min": jr.Min, "max": jr.Max, "kinds": jr.Distinct}
+    reducers: Any = {"sum": jr.Sum, "mean": jr.Mean, "min": jr.Min, "max": jr.Max, "kinds": jr.CountDistinct}
     rows = collect(
         totals.aggregate(n=jr.Count(), **{name: kind("cents") for name, kind in reducers.items()}), mappers=5
     )
@@ -241,7 +241,7 @@ def test_reducers_without_a_field_receive_records_in_order() -> None:
 
 def test_distinct_count_moves_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(folds, "_SET_VALUES_MAX", 5)
-    counts = jr.from_items([*range(30), *range(10, 40)]).groupby(lambda n: 0).aggregate(n=jr.Distinct())
+    counts = jr.from_items([*range(30), *range(10, 40)]).groupby(lambda n: 0).aggregate(n=jr.CountDistinct())
     assert collect(counts, mappers=6) == [{"key": 0, "n": 40}]
 
 

@@ -18,7 +18,7 @@ GROUPS = [["b", "a", ""], ["a", None, "é"], [None], ["a", "long" * 30], ["a"], 
 TEXTS = [values[row % len(values)] for values in GROUPS for row in range(GROUP_ROWS)] + ["z", "a"]
 TABLE = pa.table({"text": TEXTS, "other": TEXTS[::-1], "n": range(len(TEXTS))})
 QUERIES = {
-    "groups": lambda rows: rows.filter(c("text") != "b").groupby(["text", "other"]).aggregate(n=jr.Distinct("n")),
+    "groups": lambda rows: rows.filter(c("text") != "b").groupby(["text", "other"]).aggregate(n=jr.CountDistinct("n")),
     "lists": lambda rows: rows.filter(~c("text").is_in(["a"]) | c("other").is_in(["a", None]) | c("text").is_in([])),
     "tests": lambda rows: rows.filter((c("text") >= "b") | c("other").str.ends_with("g") | c("text").is_null()),
     "columns": lambda rows: rows.filter(c("text").fill_null(c("other")) <= jr.when(c("n") > 9).then(c("other"))),

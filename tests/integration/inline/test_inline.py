@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from jobrunner import Each, Fatal, Input, Job, SpecError, Step, TaskError, TotalOrder, task
+from jobrunner import Identity, Input, Job, NonRetryableError, SpecError, Step, TaskError, TotalOrder, task
 from jobrunner.testing import run_inline
 from tests.support.jobs.generated_jobs import Case
 
@@ -21,13 +21,13 @@ def test_generated_jobs_match_reference(seeds: range) -> None:
 
 
 def test_pairs_are_in_part_order_with_explicit_reducers_else_key_order() -> None:
-    job = Job(map=lambda n: [(n, None)], reduce=Each(), partition=lambda n, reducers: n % reducers)
+    job = Job(map=lambda n: [(n, None)], reduce=Identity(), partition=lambda n, reducers: n % reducers)
     assert [key for key, _ in run_inline(job, [3, 2, 1, 0], reducers=2)] == [0, 2, 1, 3]
     assert [key for key, _ in run_inline(job, [3, 2, 1, 0])] == [0, 1, 2, 3]
 
 
 def test_later_step_has_one_task_per_part() -> None:
-    first = Step(map=lambda n: [(n, None)], reduce=Each(), partition=lambda n, reducers: n % reducers)
+    first = Step(map=lambda n: [(n, None)], reduce=Identity(), partition=lambda n, reducers: n % reducers)
     job = Job(steps=[first, Step(map=lambda pair: [(task().stage, (task().partition, pair[0]))])])
     assert run_inline(job, [3, 2, 1, 0], reducers=3) == [("2-map", at) for at in [(0, 0), (0, 3), (1, 1), (2, 2)]]
 
@@ -52,7 +52,7 @@ def test_unsubmittable_job_is_rejected() -> None:
     lock = threading.Lock()
     with pytest.raises(SpecError, match="cannot be sent to workers"):
         run_inline(Job(map=lambda line: [(line, lock.locked())]), ["a"])
-    step = Step(map=lambda record: [("k", 1)], reduce=Each())
+    step = Step(map=lambda record: [("k", 1)], reduce=Identity())
     with pytest.raises(SpecError, match="reducers"):
         run_inline(Job(steps=[step]), ["a"], reducers=0)
     with pytest.raises(SpecError, match=r"must have 2 lists, .* not 1"):
@@ -62,14 +62,14 @@ def test_unsubmittable_job_is_rejected() -> None:
 def test_bad_record_limit_applies_across_tasks() -> None:
     job = Job(map=lambda line: [(int(line), 1)], on_error="skip")
     assert run_inline(job, ["x", "1"] + ["x"] * 999) == [(1, 1)]
-    with pytest.raises(Fatal, match="1001 bad records"):
+    with pytest.raises(NonRetryableError, match="1001 bad records"):
         run_inline(job, ["x", "x", "1"] + ["x"] * 999)
 
 
 def test_function_that_mutates_its_record_gets_a_copy() -> None:
     """TotalOrder() maps the records twice."""
     records = [{"id": 2}, {"id": 1}]
-    job = Job(map=lambda row: [(row.pop("id"), None)], reduce=Each(), partition=TotalOrder())
+    job = Job(map=lambda row: [(row.pop("id"), None)], reduce=Identity(), partition=TotalOrder())
     assert run_inline(job, records, reducers=2) == [(1, None), (2, None)]
     assert records == [{"id": 2}, {"id": 1}]
 
@@ -101,6 +101,6 @@ def test_async_map_is_sampled_for_a_total_order(tmp_path: Path) -> None:
         return [(int(line), 1)]
 
     (tmp_path / "in").write_text("3\n1\n2\n")
-    job = Job(map=key_of, reduce=Each(), partition=TotalOrder())
+    job = Job(map=key_of, reduce=Identity(), partition=TotalOrder())
     result = job.run(input=tmp_path / "in", output=tmp_path / "out", reducers=2, inline=True)
     assert list(result.results()) == ["1\t1", "2\t1", "3\t1"]

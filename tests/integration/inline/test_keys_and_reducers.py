@@ -63,7 +63,9 @@ def test_times_with_a_zone_are_ordered_and_told_apart_as_instants() -> None:
     assert numbers(times.sort("x")) == [4, 5, 3, 6, 2, 7, 1, 8, 0, 9]
     assert numbers(times.distinct("x")) == [4, 3, 2, 1, 0]
     assert len(collect(times.map(lambda row: {"times": [row["x"]]}).distinct())) == 5
-    row = reduced(LOCAL_TIMES[1:3] * 2, min=jr.Min("x"), max=jr.Max("x"), top=jr.TopK(1, "x"), kinds=jr.Distinct("x"))
+    row = reduced(
+        LOCAL_TIMES[1:3] * 2, min=jr.Min("x"), max=jr.Max("x"), top=jr.TopK(1, "x"), kinds=jr.CountDistinct("x")
+    )
     assert repr(row) == repr({"min": LOCAL_TIMES[1], "max": LOCAL_TIMES[2], "top": [LOCAL_TIMES[2]], "kinds": 2})
 
 
@@ -124,7 +126,7 @@ def test_groups_can_be_sorted_in_descending_order() -> None:
 # --- reducers --------------------------------------------------------------------------------------------------------
 
 ALL_REDUCERS: dict[str, Any] = {
-    "count": jr.Count("x"), "kinds": jr.Distinct("x"), "top": jr.TopK(2, "x"), "all": jr.Collect("x"),
+    "count": jr.Count("x"), "kinds": jr.CountDistinct("x"), "top": jr.TopK(2, "x"), "all": jr.Collect("x"),
     "first": jr.First("x"), "median": jr.Quantile("x", 0.5), "sum": jr.Sum("x"), "mean": jr.Mean("x"),
     "min": jr.Min("x"),
 }  # fmt: skip

@@ -693,7 +693,9 @@ def test_parts_of_map_only_job_are_renumbered_and_bad_records_count_once(project
     project.write(
         "flow.py", FLOW.replace("reduce=total", "on_error='keep'").replace("    jr.c", "    stop(key)\n    jr.c")
     )
-    project.edit("def parse", "def stop(key):\n    if key == 'stop':\n        raise jr.Fatal('stop')\n\n\ndef parse")
+    project.edit(
+        "def parse", "def stop(key):\n    if key == 'stop':\n        raise jr.NonRetryableError('stop')\n\n\ndef parse"
+    )
     project.write("in/1.txt", "a 1\nb oops\n")
     project.write("in/2.txt", "")
     project.write("in/3.txt", "stop 1\n")

@@ -28,9 +28,9 @@ from jobrunner.engine.functions.reducers import (
     BuiltinReducer,
     Collect,
     Count,
-    Distinct,
-    Each,
+    CountDistinct,
     First,
+    Identity,
     Max,
     Mean,
     Min,
@@ -128,7 +128,7 @@ def check_user_combine(maps: list[Pairs], reducers: int) -> None:
 )
 def check_identity_combine(maps: list[Pairs], words: str) -> None:
     maps = [[*((word, 1) for word in words), *pairs] for pairs in maps]
-    outputs, _ = run(maps, 2, collect, Each())
+    outputs, _ = run(maps, 2, collect, Identity())
     assert_output(outputs, model(maps))
 
 
@@ -146,21 +146,21 @@ def test_combiner_receives_values_of_all_nan_keys_in_order(wrap: Callable[[Any],
     """A dict finds a NaN only by identity, so it would keep a list for each object."""
     nans = [math.nan, np.float32("nan"), math.nan, 1.0, float("nan")]
     pairs = [(wrap(nans[number % 5]), [[number]] if number % 3 else number) for number in range(2_000)]
-    assert_output(run([pairs], 1, collect, Each())[0], model([pairs]))
+    assert_output(run([pairs], 1, collect, Identity())[0], model([pairs]))
 
 
 def test_combiner_keeps_key_that_a_dict_cannot_compare() -> None:
     """-1 and -2 have the same hash, and comparing a Decimal with a numpy int raises TypeError."""
     pairs = [(Decimal(-1), "a"), (np.int64(-2), "b"), (np.int64(-1), "c"), (-2, "d")]
     expected = [(np.int64(-2), ["b", "d"]), (Decimal(-1), ["a", "c"])]
-    assert repr(run([pairs], 1, collect, Each())[0]) == repr([expected])
+    assert repr(run([pairs], 1, collect, Identity())[0]) == repr([expected])
 
 
 def test_int_with_too_many_digits_to_print_is_a_key() -> None:
     assert run([[(10**5_000, 1), (Fraction(10**5_000), 2)]], 1, Sum(), Sum())[0] == [[(10**5_000, 3)]]
 
 
-@pytest.mark.parametrize("reducer", [Count(), Distinct()])
+@pytest.mark.parametrize("reducer", [Count(), CountDistinct()])
 def test_list_refilled_as_pair_is_captured_or_rejected(reducer: BuiltinReducer) -> None:
     def refilled(*before: Any) -> Iterator[Any]:
         yield from before
@@ -279,7 +279,7 @@ def test_unsummable_value_error_names_key(value: Any) -> None:
 @pytest.mark.parametrize("pairs", [["ab"], [("a", 1), ("a",)], [("a", 1, 2)], [1], [None]])
 def test_non_pair_is_rejected(pairs: list[Any]) -> None:
     """A two-letter string would otherwise unpack as a key and a value."""
-    for combine in (None, Sum(), Each()):
+    for combine in (None, Sum(), Identity()):
         with pytest.raises(BadPair, match="pairs, got"):
             run([pairs], 1, collect, combine)
 
@@ -298,12 +298,12 @@ def test_non_iterable_reducer_or_combiner_result_is_rejected() -> None:
 
 
 def test_bad_key_is_rejected_on_every_path() -> None:
-    for combine, key in itertools.product((None, Sum(), Count(), Each()), ([1], ("a", frozenset()))):
+    for combine, key in itertools.product((None, Sum(), Count(), Identity()), ([1], ("a", frozenset()))):
         with pytest.raises(UnsupportedKey, match=r"list|frozenset"):
             run([[("a", 1), (key, 1)]], 1, collect, combine)
 
 
-@pytest.mark.parametrize("combine", [None, Each()], ids=repr)
+@pytest.mark.parametrize("combine", [None, Identity()], ids=repr)
 @pytest.mark.parametrize("wrap", [lambda held: held, lambda held: (1, held), lambda held: {"a": [held]}])
 def test_value_mutated_after_yield_is_kept_as_yielded(combine: Any, wrap: Callable[[Any], Any]) -> None:
     """Otherwise a generator that reuses one list would produce its final state everywhere."""
@@ -439,12 +439,12 @@ def test_digest_is_independent_of_emission_order_and_identity(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("equal", EQUAL_KEYS, ids=repr)
-@pytest.mark.parametrize("reducer", [Collect(), Distinct()], ids=repr)
+@pytest.mark.parametrize("reducer", [Collect(), CountDistinct()], ids=repr)
 def test_partition_function_cannot_separate_equal_keys(equal: list[Any], reducer: Any) -> None:
     def by_text(key: Any, reducers: int) -> int:
         return zlib.crc32(repr(key).encode()) % reducers
 
-    combine = reducer if isinstance(reducer, Distinct) else None
+    combine = reducer if isinstance(reducer, CountDistinct) else None
     outputs, _ = run([[(key, 7)] for key in equal[::-1]], 11, reducer, combine, partition=by_text)
     assert_output(outputs, {equal[-1]: 1 if combine else [7] * len(equal)})
 

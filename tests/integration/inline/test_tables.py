@@ -170,7 +170,7 @@ PIPELINES: dict[str, Callable[[Any, Any], Any]] = {
     "distinct": lambda left, _: left.sort("text").distinct(["x", "k"]),
     "aggregate": lambda left, _: left.groupby("k").aggregate(
         rows=jr.Count(),
-        texts=jr.Distinct("text"),
+        texts=jr.CountDistinct("text"),
         first=jr.First("text"),
         largest=jr.Max("text"),
         least=jr.Min(c("x") + 1),
@@ -286,7 +286,7 @@ def test_total_of_no_rows_is_one_row(has_schema: bool, source: Source) -> None:
     rows = source(n=[1])
     if not has_schema:
         rows = as_records(rows)
-    reducers = {"rows": jr.Count(), "sum": jr.Sum("n"), "kinds": jr.Distinct("n"), "all": jr.Collect("n")}
+    reducers = {"rows": jr.Count(), "sum": jr.Sum("n"), "kinds": jr.CountDistinct("n"), "all": jr.Collect("n")}
     totals = rows.filter(c("n") > 1).aggregate(**reducers, median=jr.Quantile("n", 0.5), mean=jr.Mean("n"))
     assert collect(totals) == [{"rows": 0, "sum": None, "kinds": 0, "all": [], "median": None, "mean": None}]
 
@@ -467,7 +467,7 @@ def test_limit_computes_no_columns_of_later_rows(source: Source) -> None:
 
 
 def test_show_names_the_row_that_fails(source: Source) -> None:
-    with pytest.raises(jr.Fatal, match=r"the record was {'x': 0}"):
+    with pytest.raises(jr.NonRetryableError, match=r"the record was {'x': 0}"):
         source(x=[1, 0]).select(q=2 / c("x")).show()
 
 
@@ -518,7 +518,7 @@ def test_index_that_repeats_a_column_adds_none(source: Source) -> None:
 
 def test_value_that_pandas_cannot_hold_is_named(source: Source) -> None:
     pytest.importorskip("pandas")
-    with pytest.raises(jr.Fatal, match="pandas cannot hold a value"):
+    with pytest.raises(jr.NonRetryableError, match="pandas cannot hold a value"):
         source(day=pa.array([2**30], pa.date32())).to_pandas(inline=True)
 
 
@@ -551,7 +551,7 @@ def test_slow_function_reports_progress_for_each_record(
         "map_groups": one.groupby("k").map_groups(yields),
         "map_batches": one.map_batches(lambda _: (pa.RecordBatch.from_pylist([row]) for row in yields())),
     }
-    assert collect(slow[kind].aggregate(different=jr.Distinct("reports"))) == [{"different": 5}]
+    assert collect(slow[kind].aggregate(different=jr.CountDistinct("reports"))) == [{"different": 5}]
 
 
 def _union_of(mode: str, first: pa.Array, second: pa.Array) -> pa.Array:
@@ -657,8 +657,15 @@ def test_every_reducer_takes_nanoseconds() -> None:
     times = nanoseconds(3, None, 1, 3)
     lists = pa.ListArray.from_arrays([0, 1, 1, 3, 4], times)
     table = pa.table({"at": times, "took": times.view(pa.duration("ns")), "all": lists})
-    reducers = {"top": jr.TopK(2, "at"), "mean": jr.Mean("took"), "max": jr.Max("all"), "lists": jr.Distinct("all")}
-    found = jr.from_arrow(table).aggregate(**reducers, rows=jr.Distinct(), whole=jr.Collect()).to_arrow(inline=True)
+    reducers = {
+        "top": jr.TopK(2, "at"),
+        "mean": jr.Mean("took"),
+        "max": jr.Max("all"),
+        "lists": jr.CountDistinct("all"),
+    }
+    found = (
+        jr.from_arrow(table).aggregate(**reducers, rows=jr.CountDistinct(), whole=jr.Collect()).to_arrow(inline=True)
+    )
     assert found["top"][0].values.equals(nanoseconds(3, 3)) and found["max"][0].values.equals(nanoseconds(3))
     assert (found["mean"][0].value, found["lists"][0].as_py(), found["rows"][0].as_py()) == (2, 3, 3)
     assert pa.Table.from_struct_array(found["whole"][0].values).equals(table)
@@ -689,7 +696,7 @@ def test_groups_are_right_however_rarely_keys_repeat(groups: int) -> None:
     rows = [{"a": (key := chance.randrange(groups) << 8), "b": -key, "c": key, "x": n % 997} for n in range(9_000)]
     table = pa.Table.from_pylist(rows)
     batches = jr.from_arrow(table).map_batches(lambda batch: batch, batch_size=100, schema=table.schema)
-    reducers = {"top": jr.TopK(3, "x"), "first": jr.First("x"), "total": jr.Sum("x"), "values": jr.Distinct("x")}
+    reducers = {"top": jr.TopK(3, "x"), "first": jr.First("x"), "total": jr.Sum("x"), "values": jr.CountDistinct("x")}
     options: Any = {"inline": True, "mappers": 1, "settings": {"shuffle.buffer_bytes_max": 65_536}}
     found, expected = (one.groupby("a", "b", "c").aggregate(**reducers) for one in (batches, jr.from_items(rows)))
     assert found.collect(**options) == expected.collect(inline=True)

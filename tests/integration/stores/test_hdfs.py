@@ -29,7 +29,7 @@ from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.locations import locate_files
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
-from jobrunner.support.errors import CommitRefused, Refused, SpecError, StagingGone
+from jobrunner.support.errors import CommitRefused, RequestRefused, SpecError, StagingGone
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import FileMode, OutputTarget
@@ -118,7 +118,7 @@ def test_full_commit_protocol_works(tree: FileTree, kind: str) -> None:
     """Publication is atomic, attempts run once, and stale steps have no effect."""
     commit = commit_on(tree, kind, 1)
     winners = prepare(commit, 3)
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         run_attempt(commit, 0)
     commit.publish(winners)
     commit.publish(winners)

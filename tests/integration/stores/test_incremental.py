@@ -516,7 +516,7 @@ import jobrunner as jr
 
 def check(row):
     if row["n"] == 3 and os.path.exists(os.environ["BROKEN"]):
-        raise jr.Fatal("broken")
+        raise jr.NonRetryableError("broken")
     return row
 
 job = jr.read_csv("elsewhere").map(check).to_job(jr.Delta(mode="append"))

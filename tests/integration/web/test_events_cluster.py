@@ -73,7 +73,7 @@ def test_last_surviving_master_still_lists_jobs(cluster: WebCluster) -> None:
         status, found, _ = cluster.ask("jobs", master=1)
         assert status == 200 and {job["id"] for job in found["jobs"]} >= set(cluster.jobs.values())
         status, problem, headers = cluster.ask("jobs?fresh=true", master=1)
-        assert (status, problem["kind"], headers["retry-after"]) == (503, "Unavailable", "1")
+        assert (status, problem["kind"], headers["retry-after"]) == (503, "ClusterUnavailable", "1")
     finally:
         # Other tests need them.
         cluster.cluster.start_missing()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner import Fatal, Job, param
+from jobrunner import Job, NonRetryableError, param
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
 from jobrunner.testing.local import LocalCluster, wait_until
@@ -44,7 +44,7 @@ def test_submitter_can_kill_only_own_jobs(cluster: WebCluster) -> None:
 
 def reveal(line: str) -> None:
     print("using", param("db_password"))
-    raise Fatal(f"{param('db_password')} \x1b[7m at https://store/a?sig={line}")
+    raise NonRetryableError(f"{param('db_password')} \x1b[7m at https://store/a?sig={line}")
 
 
 def test_secrets_do_not_reach_a_viewer(cluster: WebCluster) -> None:

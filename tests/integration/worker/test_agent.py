@@ -29,7 +29,7 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.ids import SessionId
 from jobrunner.worker.daemon import agent
 from jobrunner.worker.logs.capture import TAIL_BYTES
@@ -100,9 +100,9 @@ def quits(line: str) -> Any:
 
 
 def gives_up(line: str) -> Any:
-    from jobrunner.support.errors import Fatal
+    from jobrunner.support.errors import NonRetryableError
 
-    raise Fatal("no use")
+    raise NonRetryableError("no use")
 
 
 def segfaults(line: str) -> Any:
@@ -663,8 +663,8 @@ def test_reducer_reports_unreachable_output_and_waits_for_it(tmp_path: Path, for
     ("method", "error"),
     [
         ("keep_latest", OSError(28, "no space")),
-        ("map_outputs", Unavailable("bug")),
-        ("load_outputs", Unavailable("bug")),
+        ("map_outputs", ClusterUnavailable("bug")),
+        ("load_outputs", ClusterUnavailable("bug")),
     ],
 )
 def test_reducer_fails_if_it_cannot_get_locations(

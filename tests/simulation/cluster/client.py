@@ -33,7 +33,7 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, TaskKind
-from jobrunner.support.errors import JobrunnerError, OutputBusy, Refused
+from jobrunner.support.errors import JobrunnerError, OutputBusy, RequestRefused
 from jobrunner.support.ids import AttemptId, Hash, JobId, StageName, TaskId
 from jobrunner.support.spec.plan_values import DataHost
 from tests.simulation.cluster.balanced import BALANCED_GRAPHS
@@ -269,7 +269,7 @@ class SimClient(Actor):
     def _not_accepted(self, job: SimJob, error: JobrunnerError) -> None:
         if isinstance(error, OutputBusy):
             self.world.mark("output busy")
-        assert isinstance(error, Refused), error
+        assert isinstance(error, RequestRefused), error
         if "jobs_running_max" in str(error):
             self.world.mark("too many jobs")
         self._put_later(job)

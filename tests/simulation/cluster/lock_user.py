@@ -39,7 +39,7 @@ from jobrunner.protocol.locks import (
     WatchKeys,
 )
 from jobrunner.protocol.messages import LeaderChanged
-from jobrunner.support.errors import Compacted, JobrunnerError, SessionEnded
+from jobrunner.support.errors import JobrunnerError, RevisionCompacted, SessionEnded
 from jobrunner.support.ids import ClientId, Token
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.consensus.world import MS
@@ -310,7 +310,7 @@ class LockUser(Actor):
             self.later(MS, lambda: self._watch(answer.next))
 
         def refused(error: JobrunnerError) -> None:
-            assert isinstance(error, Compacted), error
+            assert isinstance(error, RevisionCompacted), error
             self.world.mark("watch compacted")
             # A real client would re-read what it missed.
             fresh = self.world.lock_history.revision + 1

@@ -1,7 +1,7 @@
 """A simulated master: a consensus node with the real state machine, controller and request handlers, but no I/O.
 
 It mirrors `master/service/server.py`. The real handler coroutines are stepped manually, so that they receive a
-proposal's result in a later step, or `Unknown` if leadership is lost first. All time is simulated.
+proposal's result in a later step, or `OutcomeUnknown` if leadership is lost first. All time is simulated.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from jobrunner.protocol.locks import KeepAlive
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
-from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, StorageFailed, Unknown
+from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, OutcomeUnknown, StorageFailed
 from jobrunner.support.ids import Epoch, MemberId
 from jobrunner.support.settings.structs import Settings, WorkerSection
 from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode
@@ -290,7 +290,7 @@ class Master(Node):
         self.requests.on_leadership_lost()
         waiting, self._waiting = self._waiting, {}
         for resume in waiting.values():
-            error = Unknown("leadership was lost; the request may or may not be executed")
+            error = OutcomeUnknown("leadership was lost; the request may or may not be executed")
             self.world.later(self, 0, lambda node, resume=resume, error=error: resume(error))
 
     # --- interface for `RequestDispatcher` ---------------------------------------------------------------------------
@@ -309,7 +309,7 @@ class Master(Node):
             self.world.later(self, TURN_US, Master._run_tick)
 
     def enter(self, command: AnyCommand) -> Pending:
-        """Propose a command. Raises NotLeader, Unavailable, Refused."""
+        """Propose a command. Raises NotLeader, ClusterUnavailable, RequestRefused."""
         leader = self.leading_now()
         entry = LogEntry(self.state.level, self.world.wall_ms(self.name), leader.epoch, command)
         pending = Pending()

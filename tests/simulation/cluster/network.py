@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.support.errors import JobrunnerError, NotLeader, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, NotLeader
 from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class Caller:
         timeout_us: int = 300 * MS,
         for_us: int = 1 << 60,
     ) -> None:
-        """Send a request. `then` gets the response; `refused` a permanent error, or Unavailable after `for_us`."""
+        """Send a request. `then` gets the reply; `refused` a permanent error, or ClusterUnavailable after `for_us`."""
         self._try(_Call(encode(message), then, refused, timeout_us, self._world.now_us + for_us))
 
     def _try(self, call: _Call) -> None:
@@ -117,7 +117,7 @@ class Caller:
             return
         if self._world.now_us > call.ends_us:
             call.over = True
-            call.refused(Unavailable("no response in time"))
+            call.refused(ClusterUnavailable("no response in time"))
             return
         call.tries += 1
         number, world, actor = call.tries, self._world, self._actor
@@ -150,7 +150,7 @@ class Caller:
         if isinstance(answer, NotLeader):
             self._turn += 1
             self.leader = str(getattr(answer, "leader", ""))
-        if isinstance(answer, NotLeader | Unavailable):
+        if isinstance(answer, NotLeader | ClusterUnavailable):
             # Ignore late duplicates of this response.
             call.tries += 1
             number = call.tries

@@ -23,7 +23,7 @@ from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.paxos import prepare
 from jobrunner.consensus.paxos.ballot_election import HANDOVER_TIMEOUTS
 from jobrunner.consensus.paxos.engine import PaxosEngine
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.blank import BlankStart
 from tests.simulation.consensus.faults import MS, Faults, draw_settings
@@ -307,7 +307,7 @@ class ConsensusWorld:
             if isinstance(node.engine.role, Leader):
                 try:
                     node.engine.transfer(self.rng.choice(list(self.nodes)))
-                except Refused:
+                except RequestRefused:
                     # The target is a learner or was removed.
                     self.mark("transfer refused")
                     continue

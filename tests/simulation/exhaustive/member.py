@@ -29,7 +29,7 @@ from jobrunner.consensus.paxos.state import Elector
 from jobrunner.consensus.raft import catch_up, elections
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.raft.state import Candidate, PreCandidate
-from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused
 from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive.frozen import Frozen, freeze, thaw
 from tests.simulation.exhaustive.model import Committed, Elected, Fact, Failed, Model
@@ -183,7 +183,11 @@ def outcomes(model: Model, local: Local, given: Input) -> list[Outcome]:
     try:
         return list(_outcomes(model, local, given))
     except Exception as error:
-        if isinstance(given, Action) and given.cost is not None and isinstance(error, Refused | Unavailable):
+        if (
+            isinstance(given, Action)
+            and given.cost is not None
+            and isinstance(error, RequestRefused | ClusterUnavailable)
+        ):
             return []
         return [Outcome(local, (Failed(f"{given.member} raises {error!r}"),))]
 

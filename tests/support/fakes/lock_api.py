@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from jobrunner import Unavailable
+from jobrunner import ClusterUnavailable
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import RequestDispatcher
@@ -78,7 +78,7 @@ class FakeMasters:
 
     async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
         if self.silent or (self.deaf and isinstance(getattr(message, "operation", message), self.deaf)):
-            raise Unavailable("nobody answers")
+            raise ClusterUnavailable("nobody answers")
         self.asked.append(message)
         if self.doubled:
             await self.requests.handle(message)

@@ -60,7 +60,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeatAck,
 )
 from jobrunner.support.encoding.integers import little_endian
-from jobrunner.support.errors import SessionEnded, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SessionEnded
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.support.settings.structs import AttemptSection, OutputSection, SessionSection, Settings, WorkerSection
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
@@ -187,7 +187,7 @@ class FakeMaster:
         self.drain_requests = 0  # The response is never that the worker is drained.
         self.has_left = False
         self.keep = True  # The response to offered blocks.
-        self.mute = False  # Respond to everything with Unavailable.
+        self.mute = False  # Respond to everything with ClusterUnavailable.
         self.asked: list[str] = []  # Requests for blobs, map outputs and winners.
 
         self.heartbeat_ms = 50
@@ -252,7 +252,7 @@ class FakeMaster:
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if self.mute:
-            raise Unavailable("no leader")
+            raise ClusterUnavailable("no leader")
 
         if isinstance(message, RegisterWorker):
             self.registered.append(message)

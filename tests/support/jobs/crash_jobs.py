@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Iterator
 
-from jobrunner import Fatal, Job, Step, Sum, param
+from jobrunner import Job, NonRetryableError, Step, Sum, param
 
 
 def _delay(name: str) -> None:
@@ -46,7 +46,7 @@ def misbehave(line: str) -> Iterator[tuple[str, int]]:
         if how == "raise":
             raise ValueError("no such luck")
         if how == "fatal":
-            raise Fatal("give up at once")
+            raise NonRetryableError("give up at once")
         if how == "segfault":
             import ctypes
 

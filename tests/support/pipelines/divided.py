@@ -28,7 +28,7 @@ class DividedPipeline:
                 jr.task().progress()
                 time.sleep(0.02)
             if broken.exists():
-                raise jr.Fatal("broken")
+                raise jr.NonRetryableError("broken")
             return batch
 
         ids = np.arange(_ROWS)
@@ -36,7 +36,7 @@ class DividedPipeline:
         pq.write_table(table, home / "rows.parquet", row_group_size=20_000)
 
         rows = jr.read_parquet(home / "rows.parquet")
-        counts = rows.groupby("key").aggregate(values=jr.Distinct("id"))
+        counts = rows.groupby("key").aggregate(values=jr.CountDistinct("id"))
         firsts = rows.filter(jr.row_number().over("tie", order_by="id") == 1).select("tie", first=c("id"))
         numbered = rows.with_columns(place=jr.row_number().over(order_by="tie"))
         sized = numbered.with_columns(size=jr.Count().over("key"))

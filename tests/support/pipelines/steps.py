@@ -52,7 +52,7 @@ _COLUMNS_MAX = 24
 _ATTEMPTS_MAX = 40
 _KEYS = (*NUMBERS, "text", "bool", "date", "timestamp", "duration")
 _ORDERED_REDUCERS = ("First", "Collect")
-_REDUCERS = ("rows", "Count", "Distinct", "Min", "Max", "Sum", "Sum", "Mean", "Std", "Quantile", "TopK")
+_REDUCERS = ("rows", "Count", "CountDistinct", "Min", "Max", "Sum", "Sum", "Mean", "Std", "Quantile", "TopK")
 _REDUCERS += _ORDERED_REDUCERS
 _AGGREGATE_CALL = re.compile(r"\b(count|sum|Min|Max)\([\w*]+\)( FILTER \(NOT isnan\(\w+\)\))?")
 
@@ -564,7 +564,7 @@ class _Generator:
 
         if reducer == "Count":
             return Term(code, f"count({value})::HUGEINT", INT, pa.int64())
-        if reducer == "Distinct":
+        if reducer == "CountDistinct":
             return Term(code, f"count(DISTINCT {value})::HUGEINT", INT, pa.int64())
         if reducer in ("Min", "Max"):
             sql = f"{reducer}({value})"

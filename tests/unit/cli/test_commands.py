@@ -16,7 +16,7 @@ from jobrunner.engine.planner.plan import decode_plan
 from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
 from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.status import ExternalLockStatus
-from jobrunner.support.errors import Denied, StorageFailed, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, Denied, OutcomeUnknown, StorageFailed
 from jobrunner.support.ids import AttemptId, job_id_from_number
 from tests.support.commits.commit_fixtures import make_commit, prepare, run_job
 from tests.support.fakes.cli import JOB, FakeMasters, client_over, failed_attempt, invoke, masters, status_of
@@ -160,7 +160,7 @@ def test_recorded_command_masks_secrets(masters: FakeMasters, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("error", "status"),
-    [(Unavailable("nobody"), 3), (Unknown("perhaps"), 3), (Denied("no"), 2), (StorageFailed("disk"), 6)],
+    [(ClusterUnavailable("nobody"), 3), (OutcomeUnknown("perhaps"), 3), (Denied("no"), 2), (StorageFailed("disk"), 6)],
 )
 def test_cluster_error_prints_one_line_and_sets_exit_status(
     masters: FakeMasters, error: Exception, status: int

@@ -11,7 +11,7 @@ from jobrunner import Job
 from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Priority
-from jobrunner.support.errors import Refused, SpecError
+from jobrunner.support.errors import RequestRefused, SpecError
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import load_settings, parse_settings, read_settings
 from jobrunner.support.settings.structs import QueueSection, Settings
@@ -77,7 +77,7 @@ def test_unknown_queue_error_lists_existing_queues(masters: FakeMasters) -> None
     invoke("submit", "wordcount.py", "in.txt", "--output", "out", "--queue", "elt")
     settings, state = Settings(queues={"etl": QueueSection(share=0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
     master: Any = SimpleNamespace(settings=settings, state=state, require_leader=lambda: None)
-    with pytest.raises(Refused, match=r"^there is no queue 'elt'; the queues are default, etl$"):
+    with pytest.raises(RequestRefused, match=r"^there is no queue 'elt'; the queues are default, etl$"):
         asyncio.run(RequestDispatcher(master).handle(submitted(masters)))  # type: ignore[arg-type]
 
 

@@ -10,7 +10,7 @@ from jobrunner.cluster import addresses, daemons
 from jobrunner.cluster.addresses import BindAddress, master_address, worker_address
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.protocol.rpc.address import parse_host_port
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.loader import override_worker
 from jobrunner.support.settings.structs import ClusterSection, Settings, WorkerSection
 from jobrunner.support.system import portability
@@ -75,7 +75,7 @@ def test_wildcard_cannot_be_advertised(tmp_path: Path) -> None:
 def test_unbindable_host_name_raises_transient_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("198.51.100.77", 0))])
     monkeypatch.setattr(addresses, "_WAIT_S_MAX", 0)
-    with pytest.raises(Unavailable, match=r"198\.51\.100\.77.* --bind"):
+    with pytest.raises(ClusterUnavailable, match=r"198\.51\.100\.77.* --bind"):
         master_address(cluster_at(tmp_path, "a:7100").master(0), Settings(cluster=TLS))
 
 

@@ -21,7 +21,7 @@ from jobrunner.cluster.local import ignored_options
 from jobrunner.consensus.storage.store import read_identity
 from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.protocol.rpc.server import bind
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.structs import ClusterSection, QueueSection, RaftSection, Settings
 from jobrunner.support.system.portability import process_alive, process_start_time
 
@@ -71,12 +71,12 @@ def test_directory_created_by_master_follows_settings(tmp_path: Path, monkeypatc
 
 def test_masters_keep_running_when_worker_fails_to_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One bad worker must not make the masters' state inaccessible."""
-    late, ended = Unavailable("worker 1 has not joined"), SpecError("worker 2 ended")
+    late, ended = ClusterUnavailable("worker 1 has not joined"), SpecError("worker 2 ended")
     stopped: list[object] = []
     monkeypatch.setattr(local, "start_missing", lambda cluster: cluster.file.masters)
     monkeypatch.setattr(local, "wait_until_ready", lambda _: [late, ended])
     monkeypatch.setattr(local, "stop_daemons", stopped.extend)
-    with pytest.raises(Unavailable, match="worker 1 has not joined") as caught:
+    with pytest.raises(ClusterUnavailable, match="worker 1 has not joined") as caught:
         local.cluster_up(tmp_path / "c", Settings(), workers=3, slots=1)
     assert stopped == []
     assert caught.value.__notes__[0] == "worker 2 ended" and "cluster up --dir" in caught.value.__notes__[1]

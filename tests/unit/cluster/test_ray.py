@@ -21,7 +21,7 @@ from jobrunner.cluster.ray.nodes import RayNode
 from jobrunner.cluster.ray.placement import check_section, with_tls
 from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, stat_input
 from jobrunner.engine.resume.task.ray_packages import current_copies
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import LimitsSection, RaySection, Settings
@@ -204,7 +204,7 @@ def test_head_that_exits_is_reported_with_its_error(tmp_path: Path, monkeypatch:
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "packages"))
     monkeypatch.setattr(head, "_create_token", lambda: None)
     monkeypatch.setattr(head, "connect", lambda *arguments, required: False)
-    with pytest.raises(Unavailable, match="exited with status 1: OSError: no space for the object store"):
+    with pytest.raises(ClusterUnavailable, match="exited with status 1: OSError: no space for the object store"):
         head._start_head(tmp_path / "cluster", Settings(), 1)
 
 

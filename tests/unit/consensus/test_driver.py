@@ -12,7 +12,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Append, Entry, EntryKind, Heartbeat, encode_message
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import LogStore
-from jobrunner.support.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, NotLeader, OutcomeUnknown, RequestRefused, StorageFailed
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import SystemClock
 from tests.support.consensus.descriptions import describe
@@ -74,7 +74,7 @@ def test_follower_rejects_proposal_with_leader_hint(protocol: type[Engine], tmp_
         with pytest.raises(NotLeader) as refusal:
             await follower.propose(add(1))
         assert refusal.value.fields["leader"] == "h1:1"
-        with pytest.raises(Refused):
+        with pytest.raises(RequestRefused):
             await leader.propose(bytes(SETTINGS.bulk_bytes_max))
 
     play(protocol, tmp_path, 3, body)
@@ -123,7 +123,7 @@ def test_leader_without_quorum_returns_unknown_and_steps_down(protocol: type[Eng
     async def body(group: Group) -> None:
         leader = await group.leader()
         group.cut.add(leader.member)
-        with pytest.raises(Unknown):
+        with pytest.raises(OutcomeUnknown):
             await leader.propose(add(5))
         assert leader.status().role is not RoleName.LEADER
         assert group.machines[leader.member].heard[-1][0] == "following"
@@ -139,7 +139,7 @@ def test_invalid_message_is_rejected_without_effect(protocol: type[Engine], tmp_
     async def body(group: Group) -> None:
         leader = await group.leader()
         for data in (b"", b"\xff" * 10, b"\x92\x63\x01", encode_message(Heartbeat(1, 0))[:-1]):
-            with pytest.raises(Refused):
+            with pytest.raises(RequestRefused):
                 leader.receive(MemberId("m2"), data)
         assert await leader.propose(add(1)) == 1
         assert not group.fatal
@@ -166,9 +166,9 @@ def test_failed_sync_is_fatal_and_never_acknowledged(protocol: type[Engine], tmp
         driver = await group.start(MemberId("m1"), store=store)
         await group.leader()
         store.broken = True
-        with pytest.raises(Unknown):
+        with pytest.raises(OutcomeUnknown):
             await driver.propose(add(1))
-        with pytest.raises(Unavailable):
+        with pytest.raises(ClusterUnavailable):
             await driver.propose(add(1))
         assert [type(error) for error in group.fatal] == [StorageFailed]
         assert group.machines[driver.member].total == 0
@@ -188,7 +188,7 @@ def test_exception_raised_by_machine_is_fatal(protocol: type[Engine], tmp_path: 
     async def body(group: Group) -> None:
         leader = await group.leader()
         leader._machine = Explosive()
-        with pytest.raises(Unknown):
+        with pytest.raises(OutcomeUnknown):
             await leader.propose(add(1))
         assert [type(error) for error in group.fatal] == [ZeroDivisionError]
 
@@ -277,7 +277,9 @@ def test_stop_fails_pending_proposals(protocol: type[Engine], tmp_path: Path) ->
         await asyncio.sleep(0)
         await leader.stop()
         outcomes = await asyncio.gather(*waiting, return_exceptions=True)
-        assert all(isinstance(outcome, Unavailable) or outcome == place for place, outcome in enumerate(outcomes, 1))
+        assert all(
+            isinstance(outcome, ClusterUnavailable) or outcome == place for place, outcome in enumerate(outcomes, 1)
+        )
 
     play(protocol, tmp_path, 1, body)
 

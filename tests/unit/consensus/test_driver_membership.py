@@ -12,7 +12,7 @@ from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import init_store
-from jobrunner.support.errors import ChangePending, MemberBehind, MemberRefused, NotLeader, QuorumAtRisk, Refused
+from jobrunner.support.errors import ChangePending, MemberBehind, MemberRefused, NotLeader, QuorumAtRisk, RequestRefused
 from jobrunner.support.ids import MemberId
 from tests.support.consensus.drivers import SETTINGS, Group, add, play, until
 
@@ -132,7 +132,7 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
         with pytest.raises(MemberBehind) as refusal:
             await leader.change_members(Promote(NEW))
         assert refusal.value.fields["index"] == 0
-        with pytest.raises(Refused, match="voting"):
+        with pytest.raises(RequestRefused, match="voting"):
             await leader.transfer(NEW)
 
         others = [member for member in group.drivers if member != leader.member]

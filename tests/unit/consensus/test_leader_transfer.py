@@ -10,7 +10,7 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import RoleName
 from jobrunner.consensus.core.messages import Heartbeat, HeartbeatReply, TimeoutNow, encode_message
 from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadState
-from jobrunner.support.errors import NotLeader, Refused, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, NotLeader, OutcomeUnknown, RequestRefused
 from jobrunner.support.ids import MemberId
 from tests.support.consensus.drivers import LONG_TIMEOUTS, SETTINGS, Group, add, play, until
 from tests.support.consensus.group import ManualGroup
@@ -73,7 +73,7 @@ def test_transfer_can_be_retargeted_and_aborts_on_disconnect(protocol: type[Engi
     engine.peer_disconnected(M3)
     assert engine.transferring is None
     group.propose(M1, b"taken")
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         engine.transfer(MemberId("m9"))
 
 
@@ -83,7 +83,7 @@ def test_transfer_to_unresponsive_member_is_rejected(protocol: type[Engine]) -> 
     for _ in range(2 * engine.settings.election_ms // engine.settings.heartbeat_ms + 1):
         engine.tick(engine.settings.heartbeat_ms)
         engine.step(M2, HeartbeatReply(engine.term))
-    with pytest.raises(Refused, match="does not respond"):
+    with pytest.raises(RequestRefused, match="does not respond"):
         engine.transfer(M3)
     engine.propose(b"taken")
     assert engine.transfer(M2) == M2
@@ -145,13 +145,13 @@ def test_single_member_serves_reads_and_rejects_transfer(protocol: type[Engine],
     async def body(group: Group) -> None:
         leader = await group.leader()
         await leader.read_barrier()
-        with pytest.raises(Refused):
+        with pytest.raises(RequestRefused):
             await leader.transfer()
         waiting = asyncio.ensure_future(leader.read_barrier())
         await asyncio.sleep(0)
         await leader.stop()
         outcome = (await asyncio.gather(waiting, return_exceptions=True))[0]
-        assert outcome is None or isinstance(outcome, Unavailable)
+        assert outcome is None or isinstance(outcome, ClusterUnavailable)
 
     play(protocol, tmp_path, 1, body)
 
@@ -169,9 +169,9 @@ def test_transfers_under_load_lose_no_acknowledged_proposal(protocol: type[Engin
                     if driver.status().role is RoleName.LEADER:
                         try:
                             await driver.propose(add(1))
-                        except Unknown:
+                        except OutcomeUnknown:
                             unknown.append(done)
-                        except (NotLeader, Unavailable):
+                        except (NotLeader, ClusterUnavailable):
                             pass
                         else:
                             done += 1
@@ -206,7 +206,7 @@ def test_transfer_to_partitioned_member_times_out(protocol: type[Engine], tmp_pa
 
         with (
             mock.patch.object(asyncio, "timeout", wraps=asyncio.timeout) as timeout,
-            pytest.raises(Unavailable, match="did not take over in time"),
+            pytest.raises(ClusterUnavailable, match="did not take over in time"),
         ):
             await leader.transfer(target)
         timeout.assert_called_once()
@@ -237,7 +237,7 @@ def test_transfer_fails_on_target_disconnect_after_leader_steps_down(protocol: t
         leader.receive(target, encode_message(HeartbeatReply(term)))
         assert leader.status().role is RoleName.FOLLOWER and not handing.done()
         leader.peer_disconnected(target)
-        with pytest.raises(Unavailable, match="is gone"):
+        with pytest.raises(ClusterUnavailable, match="is gone"):
             await handing
         group.cut.clear()
 

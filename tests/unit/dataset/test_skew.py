@@ -45,13 +45,17 @@ STEPS: dict[str, Step] = {
     "replaced rank": lambda rows: (
         rows.with_columns(r=jr.rank().over("key", order_by="x")).with_columns(r=c("n")).filter(c("r") == 1)
     ),
-    "distinct": lambda rows: rows.aggregate(values=jr.Distinct("x")),
+    "distinct": lambda rows: rows.aggregate(values=jr.CountDistinct("x")),
     "distinct without a key": lambda rows: rows.aggregate(
-        a=jr.Distinct("x"), ids=jr.Collect("id"), b=jr.Distinct("key")
+        a=jr.CountDistinct("x"), ids=jr.Collect("id"), b=jr.CountDistinct("key")
     ),
-    "distinct by key": lambda rows: rows.groupby("x").aggregate(keys=jr.Distinct("key"), rows=jr.Count()),
+    "distinct by key": lambda rows: rows.groupby("x").aggregate(keys=jr.CountDistinct("key"), rows=jr.Count()),
     "distinct among others": lambda rows: rows.groupby("key").aggregate(
-        a=jr.Distinct("x"), b=jr.Distinct("n"), ids=jr.Collect("id"), first=jr.First("n"), half=jr.Quantile("x", 0.5)
+        a=jr.CountDistinct("x"),
+        b=jr.CountDistinct("n"),
+        ids=jr.Collect("id"),
+        first=jr.First("n"),
+        half=jr.Quantile("x", 0.5),
     ),
 }
 
@@ -139,7 +143,7 @@ def test_functions_are_called_once_for_each_row(tmp_path: Path, kind: str) -> No
     for result in (
         rows.with_columns(total=jr.Sum(value).over("key")),
         rows.with_columns(place=jr.row_number().over(order_by=value)),
-        rows.aggregate(values=jr.Distinct(value)),
+        rows.aggregate(values=jr.CountDistinct(value)),
     ):
         assert result.write_parquet(tmp_path / "out", inline=True, mode="overwrite").counters["calls"] == 100
 
@@ -151,5 +155,7 @@ def test_reducer_beside_a_distinct_count_sees_each_state_of_a_reused_list() -> N
             items[0] = number
             yield {"number": number, "items": items}
 
-    totals = jr.from_items([3]).flat_map(refill).aggregate(numbers=jr.Distinct("number"), lists=jr.Collect("items"))
+    totals = (
+        jr.from_items([3]).flat_map(refill).aggregate(numbers=jr.CountDistinct("number"), lists=jr.Collect("items"))
+    )
     assert totals.collect(inline=True) == [{"numbers": 3, "lists": [[0], [1], [2]]}]

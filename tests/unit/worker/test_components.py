@@ -26,7 +26,7 @@ from jobrunner.engine.runtime import ipc, user_code
 from jobrunner.engine.runtime import ipc as wire
 from jobrunner.engine.shuffle.map_side.buffer import take_chunk
 from jobrunner.protocol.values import EndCause, LogChunk
-from jobrunner.support.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
+from jobrunner.support.errors import BadInput, CorruptData, NonRetryableError, SpecError, StorageFailed
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.system.files import write_atomically
 from jobrunner.worker import directory as files
@@ -295,7 +295,7 @@ def raised_by_arrow() -> BaseException:
     [
         (raised(ValueError("x")), EndCause.EXCEPTION),
         (raised(KeyboardInterrupt()), EndCause.EXCEPTION),
-        (raised(Fatal("x")), EndCause.FATAL),
+        (raised(NonRetryableError("x")), EndCause.FATAL),
         (raised(MemoryError()), EndCause.MEMORY),
         # This frame counts as user code.
         (raised(OSError(28, "full")), EndCause.EXCEPTION),

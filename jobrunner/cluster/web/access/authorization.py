@@ -45,7 +45,8 @@ class Authorizer:
     """The host, origin and credential checks for requests.
 
     `host_names` are the names, with or without a port, by which browsers may reach this process. `generation` returns a
-    user's token generation, a number that increases each time the user's tokens are revoked. It may raise Unavailable.
+    user's token generation, a number that increases each time the user's tokens are revoked. It may raise
+    ClusterUnavailable.
     """
 
     def __init__(
@@ -122,7 +123,7 @@ AUTHORIZER = web.RequestKey("authorizer", Authorizer)  # Set for a request once 
 
 
 async def reauthenticate(request: web.Request) -> None:
-    """Raise Denied if a request's token or cookie has expired or been revoked since it began, or Unavailable."""
+    """Raise Denied if a request's token or cookie has expired or been revoked since it began, or ClusterUnavailable."""
     authorizer = request.get(AUTHORIZER)
     if authorizer is not None and await authorizer.caller(request.headers, request.cookies) == ANONYMOUS:
         raise Denied("this session has expired or was revoked")

@@ -19,7 +19,7 @@ from jobrunner.cluster.web.api.routes import API, Route, StreamResult, TextRespo
 from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.cluster.web.servers.frontend import problem, problem_of
 from jobrunner.protocol.status import public_form
-from jobrunner.support.errors import Denied, JobrunnerError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, Denied, JobrunnerError
 from jobrunner.support.system.clock import DurationCounts
 
 # Identical requests, such as those from users viewing the same job, share one response.
@@ -182,7 +182,7 @@ class App:
             async with asyncio.timeout(_PERMIT_TIMEOUT_S):
                 await self._permits.acquire()
         except TimeoutError:
-            raise Unavailable(f"{CONCURRENT_REQUESTS_MAX} other requests are in progress: retry later") from None
+            raise ClusterUnavailable(f"{CONCURRENT_REQUESTS_MAX} other requests are in progress: retry later") from None
         try:
             yield
         finally:

@@ -19,7 +19,7 @@ from jobrunner.cluster.web.access.authorization import reauthenticate
 from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.protocol.client import GetHistory
 from jobrunner.protocol.status import Changes, GetChanges, JobHistory
-from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError
 from jobrunner.support.ids import JobId
 
 logger = logging.getLogger(__name__)
@@ -63,10 +63,10 @@ class EventStreams:
     async def serve(self, request: web.Request, source: ApiBackend, job: JobId | None) -> web.StreamResponse:
         """Send events, optionally for one `job`, until the client disconnects or loses its access.
 
-        Raises Unavailable or UnknownJob.
+        Raises ClusterUnavailable or UnknownJob.
         """
         if self.count >= STREAMS_MAX:
-            raise Unavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
+            raise ClusterUnavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
 
         received = EventBatch([], -1)
         if last := _EVENT_ID.fullmatch(request.headers.get("Last-Event-ID", "")):
@@ -110,7 +110,7 @@ STREAMS = EventStreams()
 
 
 async def batch_after(source: ApiBackend, job: JobId | None, last: EventBatch) -> EventBatch:
-    """Return the batch following `last`. Raises UnknownJob or Unavailable."""
+    """Return the batch following `last`. Raises UnknownJob or ClusterUnavailable."""
     changes = await source.call(GetChanges(last.index))
     assert isinstance(changes, Changes)
     events = [Event(kind, _json(data)) for kind, data in events_of(changes, job)]

@@ -46,7 +46,7 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.protocol.values import Message, Priority
 from jobrunner.protocol.worker import GetWinners, Winners
-from jobrunner.support.errors import JobEnded, Refused, SpecError, UnknownTask
+from jobrunner.support.errors import JobEnded, RequestRefused, SpecError, UnknownTask
 from jobrunner.support.ids import GIVEN_JOB_ID_PATTERN, AttemptId, JobId, StageName, TaskId, parse_id_path, parse_job_id
 
 # --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
@@ -389,14 +389,14 @@ async def release_lock(source: ApiBackend, params: ReleaseBody, caller: Caller) 
     page = await call_masters(source, ListLocks(params.name), LockList)
     locks = [info for info in page.locks if info.name == params.name]
     if locks and locks[0].job:
-        raise Refused(f"lock {params.name} is held by job {locks[0].job}: kill the job")
+        raise RequestRefused(f"lock {params.name} is held by job {locks[0].job}: kill the job")
     tokens = [holder.token for info in locks for holder in info.holders]
     holders = [token for token in tokens if token and params.token in (0, token)]
     if not holders:
         message = f"lock {params.name} is not held"
         if params.token:
             message += f" with token {params.token}"
-        raise Refused(message)
+        raise RequestRefused(message)
     for token in holders:
         await call_masters(source, ForceRelease(params.name, token, params.reason), Ack)
     return LockList(locks, page.forced)

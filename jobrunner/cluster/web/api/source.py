@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.values import LogChunk, Message
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import clamp_offset
 
@@ -53,15 +53,15 @@ async def read_log(
 ) -> LogChunk:
     """Implement ApiBackend.log. `fallback_workers` can read the shared log store (`worker.logs_url`), if any."""
     for worker in (info.worker, *islice(fallback_workers, _FALLBACKS_MAX)):
-        with contextlib.suppress(Unavailable):
+        with contextlib.suppress(ClusterUnavailable):
             return await fetch_worker_log(source, replace(info, worker=worker), stream, offset)
     return retained_log(info, stream, offset)
 
 
 async def fetch_worker_log(source: ApiBackend, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-    """Fetch a log chunk from the attempt's worker. Raises Unavailable if the worker or the log is gone."""
+    """Fetch a log chunk from the attempt's worker. Raises ClusterUnavailable if the worker or the log is gone."""
     if not info.worker:
-        raise Unavailable(f"attempt {info.attempt}: its worker is gone")
+        raise ClusterUnavailable(f"attempt {info.attempt}: its worker is gone")
     http = source.http
     url = http.url(info.worker, f"/logs/{info.attempt}?{urlencode({'stream': stream, 'offset': offset})}")
     try:
@@ -69,12 +69,12 @@ async def fetch_worker_log(source: ApiBackend, info: AttemptInfo, stream: str, o
             if response.status == 404 and info.state == "running":  # No output yet.
                 return LogChunk(b"", 0, 0, "worker")
             if response.status != 200:
-                raise Unavailable(f"{info.worker} has no log of {info.attempt}")
+                raise ClusterUnavailable(f"{info.worker} has no log of {info.attempt}")
             start, size = (int(response.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
             origin = "store" if response.headers.get("jobrunner-log-from") == "store" else "worker"
             return LogChunk(await response.read(), start, size, origin)
     except (TimeoutError, aiohttp.ClientError, OSError) as error:
-        raise Unavailable(f"{info.worker}: {error}") from error
+        raise ClusterUnavailable(f"{info.worker}: {error}") from error
 
 
 def retained_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:

@@ -26,7 +26,7 @@ from jobrunner.protocol.rpc.http import http_logger
 from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer
 from jobrunner.protocol.rpc.server import bind
 from jobrunner.protocol.rpc.tokens import AccessRole
-from jobrunner.support.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
+from jobrunner.support.errors import ClusterUnavailable, Denied, JobrunnerError, RequestRefused, SpecError, UnknownJob
 from jobrunner.support.settings.structs import WebSection
 
 HEADERS = {
@@ -46,8 +46,8 @@ _STATUSES: dict[type[JobrunnerError], int] = {
     SpecError: 400,
     UnknownJob: 404,
     Denied: 403,
-    Refused: 409,
-    Unavailable: 503,
+    RequestRefused: 409,
+    ClusterUnavailable: 503,
     JobrunnerError: 500,
 }
 
@@ -81,7 +81,7 @@ class HttpFrontEnd:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         try:
             response = await self._dispatch(request)
-        except (Denied, SpecError, Unavailable) as error:
+        except (Denied, SpecError, ClusterUnavailable) as error:
             response = problem_of(error)
 
         # An event stream has already sent its headers.

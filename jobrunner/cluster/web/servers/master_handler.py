@@ -17,7 +17,7 @@ from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.values import LogChunk, Message
-from jobrunner.support.errors import NotLeader, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, NotLeader
 
 # A master with more unapplied log entries than this fails the readiness probe.
 _BEHIND_MAX = 10_000
@@ -35,7 +35,7 @@ class MasterBackend:
     async def call(self, message: Message) -> Message:
         # Only the leader knows the workers' health.
         if isinstance(message, GetCluster) and self._is_follower():
-            with contextlib.suppress(Unavailable):
+            with contextlib.suppress(ClusterUnavailable):
                 return await self._call_leader(GetCluster(after=message.after))
         try:
             response = await self._parts.requests.handle(message)

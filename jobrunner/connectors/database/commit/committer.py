@@ -43,7 +43,7 @@ from jobrunner.data.storage.filesystem import exists
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import Refused, SpecError, StagingGone, StorageFailed
+from jobrunner.support.errors import RequestRefused, SpecError, StagingGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.job_key import text_of
@@ -194,7 +194,9 @@ class DatabaseCommitter(OutputCommitter):
         try:
             part_file = job.staging().open_new(token, partial(_staging_request, job))
         except FileExistsError:
-            raise Refused(f"{job.staging().location} has the part {token}: this attempt has run before") from None
+            raise RequestRefused(
+                f"{job.staging().location} has the part {token}: this attempt has run before"
+            ) from None
         return DatabaseAttempt(job, token, part_file)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:

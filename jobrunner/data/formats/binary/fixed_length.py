@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 1 << 22
 
 
-class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
+class FixedLength(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
     """Binary records of a fixed length, without separators.
 
     Args:
@@ -51,9 +51,9 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
 
     def __post_init__(self) -> None:
         if type(self.length) is not int or not 1 <= self.length <= 1 << 20:
-            raise SpecError(f"Records: length= must be 1 to {1 << 20} bytes, not {self.length!r}")
+            raise SpecError(f"FixedLength: length= must be 1 to {1 << 20} bytes, not {self.length!r}")
         if type(self.key_length) is not int or not 0 <= self.key_length <= self.length:
-            raise SpecError(f"Records: key_length= must be 0 to {self.length} bytes, not {self.key_length!r}")
+            raise SpecError(f"FixedLength: key_length= must be 0 to {self.length} bytes, not {self.key_length!r}")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return RecordsReader(stream, byte_range, self)
@@ -74,7 +74,7 @@ class _RecordsSink(PartSink):
 
 
 class RecordsReader(RecordReader):
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Records) -> None:
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: FixedLength) -> None:
         self._stream = stream
         self._range = byte_range
         self._length = options.length

@@ -43,7 +43,7 @@ from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter, function_ids
 from jobrunner.engine.shipping.bundle import open_code
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import one_to_one_group
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.errors import CorruptData, SpecError
@@ -237,7 +237,7 @@ class Resumption:
 
         return planned
 
-    def read_code(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
+    def read_code(self, job: JobGraph, snapshot: CapturedGlobals, code: bytes) -> None:
         """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
             self._code = JobCodeFingerprints(job, snapshot, code)
@@ -328,7 +328,7 @@ class Resumption:
 class JobCodeFingerprints:
     """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
 
-    def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
+    def __init__(self, job: JobGraph, snapshot: CapturedGlobals, code: bytes) -> None:
         self.job = job
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         formats: dict[int | str, object] = snapshot.roots.formats

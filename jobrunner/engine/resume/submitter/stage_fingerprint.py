@@ -38,7 +38,12 @@ from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_mod
 from jobrunner.engine.shipping.loading.process_settings import read_settings
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
-from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, struct_options
+from jobrunner.engine.shipping.packing.snapshot import (
+    READS_ANY_ATTRIBUTE,
+    CapturedGlobals,
+    ReachedValue,
+    struct_options,
+)
 from jobrunner.support.annotations import annotations_of
 from jobrunner.support.bytecode import (
     global_names,
@@ -81,7 +86,7 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
 class JobFingerprinter:
     """Computes the fingerprints of a job's stages, from its captured globals and its code bundle."""
 
-    def __init__(self, snapshot: JobSnapshot, bundle: Bundle) -> None:
+    def __init__(self, snapshot: CapturedGlobals, bundle: Bundle) -> None:
         self.snapshot = snapshot
         self.bundle = bundle
         self.statements = {
@@ -94,7 +99,7 @@ class JobFingerprinter:
     def of(self, functions: dict[str, Any], others: Set[int] = frozenset()) -> CodeFingerprint:
         """Fingerprint functions by their role, such as "map function". `others` are the `function_ids` of the job."""
         try:
-            return _StageSnapshot(self, functions, others).result()
+            return _StageGlobals(self, functions, others).result()
         except Exception as error:
             # Inspecting an object can run user code, which must not fail the submission.
             reuse_blocker = f"the code cannot be inspected ({type(error).__name__})"
@@ -287,7 +292,7 @@ def _package_of(value: object) -> str:
 # --- one stage -------------------------------------------------------------------------------------------------------
 
 
-class _StageSnapshot(JobSnapshot):
+class _StageGlobals(CapturedGlobals):
     """The part of a job's snapshot that some of its functions reach."""
 
     def __init__(self, job: JobFingerprinter, functions: dict[str, Any], others: Set[int]) -> None:

@@ -27,7 +27,7 @@ import jobrunner
 from jobrunner.engine.functions.random_numbers import importing_in_task
 from jobrunner.engine.shipping.bundle import Bundle, ModuleSource
 from jobrunner.engine.shipping.loading import audit
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.system.gc_pause import gc_paused
 
@@ -233,7 +233,9 @@ class _BundleLoader(SourceFileLoader):
 
 def _advise_main_guard(error: BaseException, code: CodeType) -> None:
     """Add a note that names the top-level statement which raised the error, unless a nested import has added one."""
-    if isinstance(error, Fatal) or any(_IMPORT_FAILURE_TEXT in note for note in getattr(error, "__notes__", ())):
+    if isinstance(error, NonRetryableError) or any(
+        _IMPORT_FAILURE_TEXT in note for note in getattr(error, "__notes__", ())
+    ):
         return
     for frame, line in traceback.walk_tb(error.__traceback__):
         if frame.f_code is code:

@@ -13,20 +13,20 @@ import pyarrow as pa
 
 from jobrunner.data.formats.values.spool import encode_table
 from jobrunner.engine.shipping.loading.importing import package_copy
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # Ignore source files, which appear in tracebacks in logs and bad records.
 _NO_SOURCE_FILE = rb"(?![\w/]+\.py)"
 
 
 def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:
-    """Raise Fatal if a variable's path was redirected, and a string in `records` contains a path into a package."""
+    """Raise NonRetryableError if a variable's path was redirected, and `records` contain a path into a package."""
     if not package_copy.redirected_path:
         return
     data = _serialized(records)
     for root in package_copy.roots:
         if re.search(re.escape(os.fsencode(root + os.sep)) + _NO_SOURCE_FILE, data):
-            raise Fatal(
+            raise NonRetryableError(
                 f"the input has paths into the package {root}, which would not match the job's own path "
                 f"{package_copy.redirected_path}, which is redirected to a worker's copy; make the input's paths "
                 f"relative, or create {root}/.jobrunner-skip, so that workers use the original files"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType, FunctionType, ModuleType
 
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # The search runs after every attempt, so it does not go through large data.
 _PARTS_MAX = 1_024  # Of one container.
@@ -23,13 +23,16 @@ _job_globals: Callable[[], Iterable[object]] = tuple
 
 
 def watch_globals(current_values: Callable[[], Iterable[object]]) -> None:
-    """Set the source of the job's globals once it is imported. Raises Fatal if they hold a compressed file."""
+    """Set the source of the job's globals once it is imported.
+
+    Raises NonRetryableError if they hold a compressed file.
+    """
     global _job_globals
     _job_globals = current_values
 
     for file in open_files():
         if type(file).__name__ in _COMPRESSED_FILES:
-            raise Fatal(
+            raise NonRetryableError(
                 f"a global holds a {type(file).__name__} that is open for writing, which tasks can neither share nor "
                 "finish; use a plain file, or open one for each task in setup() and close it in close()"
             )

@@ -28,7 +28,7 @@ from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter
 from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.open_files import watch_globals
 from jobrunner.engine.shipping.loading.process_settings import apply_log_levels, apply_settings, apply_variables
-from jobrunner.support.errors import Fatal
+from jobrunner.support.errors import NonRetryableError
 
 # A module name or class number, and an attribute path within it.
 Place = tuple[str | int, str]
@@ -87,7 +87,8 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
 def restore(encoded: bytes) -> Any:
     """Import the modules of an encoded SavedJob, restore their values, and return the functions.
 
-    Raises Fatal for a value that was neither shipped nor recreated by the import. Propagates unpickling errors.
+    Raises NonRetryableError for a value that was neither shipped nor recreated by the import. Propagates unpickling
+    errors.
     """
     return _Restorer(msgspec.msgpack.decode(encoded, type=SavedJob)).run()
 
@@ -248,7 +249,7 @@ class _Restorer(Fingerprinter):
             cls = self._look_up(record.place)
         if not isinstance(cls, type) or id(cls) in self.class_numbers or self.shape(cls) != record.shape:
             if record.skeleton is None:
-                raise Fatal(
+                raise NonRetryableError(
                     f"class {record.name} cannot be pickled, and the import on this worker does not reproduce it; "
                     "define it at the top level of a module, independent of files and environment, and start the job "
                     'under `if __name__ == "__main__":`'
@@ -301,7 +302,7 @@ class _Restorer(Fingerprinter):
         outcome = "does not set it"
         if candidates:
             outcome = "produces a value that differs from the submitter's"
-        raise Fatal(
+        raise NonRetryableError(
             f"{value.name} cannot be sent to workers ({value.problem}), and the import on this worker {outcome}; build "
             "it at import from data that every worker has (sort what comes from a set), or in setup(), or in a "
             "function with functools.cache"

@@ -15,14 +15,14 @@ from types import CodeType
 
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.engine.shipping.loading.importing import parse_module
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.support.spec.plan_values import OpaqueSplit
 
 _COMPARING_CALLS = {"startswith", "removeprefix", "is_relative_to", "relative_to", "relpath"}
 _CONVERTING_CALLS = {"str", "Path", "fspath", "join", "abspath", "realpath", "resolve", "as_posix", "map", "set"}
 
 
-def compares_paths_in(snapshot: JobSnapshot, directories: Iterable[str]) -> bool:
+def compares_paths_in(snapshot: CapturedGlobals, directories: Iterable[str]) -> bool:
     """Return whether a path in these directories is in the job's data, a key of a dict or set, or a compared value."""
     prefixes = tuple(directory + os.sep for directory in directories)
     compared = snapshot.values_named(set(_compared_names(snapshot.codes)))

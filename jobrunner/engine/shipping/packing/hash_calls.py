@@ -9,7 +9,7 @@ from typing import Any
 
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.packing.pickling import shipped_functions
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.support.bytecode import (
     global_names,
 )
@@ -38,7 +38,7 @@ def calls_hash(job: JobGraph) -> bool:
     )
 
 
-class _HashCallSearch(JobSnapshot):
+class _HashCallSearch(CapturedGlobals):
     def __init__(self, job: JobGraph) -> None:
         self.has_reference = False  # Whether `hash` is passed as a value, for example as a dataset's key function.
         super().__init__(shipped_functions(job), job.module)

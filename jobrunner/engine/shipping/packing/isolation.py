@@ -28,7 +28,7 @@ from jobrunner.engine.shipping.bundle import CachedFunction
 from jobrunner.engine.shipping.loading.fingerprint import ATOMS, MISSING, Fingerprinter
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_settings
 from jobrunner.engine.shipping.packing.local_modules import is_local_module
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.support.errors import SpecError
 
 # Comparing a larger value after each task could take longer than the task.
@@ -72,7 +72,7 @@ class _CacheState(msgspec.Struct, frozen=True):
 class Isolation(Fingerprinter):
     """Records the state that a job's functions can reach, and checks that inline tasks leave it unchanged."""
 
-    def __init__(self, snapshot: JobSnapshot) -> None:
+    def __init__(self, snapshot: CapturedGlobals) -> None:
         super().__init__()
         self._snapshot = snapshot  # The job's functions, with the names, modules and classes that they use.
         self.class_numbers = snapshot.class_numbers  # Fingerprints identify the job's classes by these numbers.
@@ -114,7 +114,7 @@ class Isolation(Fingerprinter):
         with self._remembering_changes():
             self._check_contents(large=True)
 
-    def leftover_in(self, snapshot: JobSnapshot) -> str | None:
+    def leftover_in(self, snapshot: CapturedGlobals) -> str | None:
         """Describe a change that this run's tasks left behind and that another job would see, or return None."""
         owners = _owners_of(snapshot)
         for variable in self._rebound:
@@ -240,7 +240,7 @@ class Isolation(Fingerprinter):
 _failed_runs: deque[Isolation] = deque(maxlen=_FAILED_RUNS_MAX)
 
 
-def refuse_leftover_state(snapshot: JobSnapshot) -> None:
+def refuse_leftover_state(snapshot: CapturedGlobals) -> None:
     """Raise SpecError if a job would start from what a task of an earlier inline run has left in this process."""
     for run in _failed_runs:
         description = run.leftover_in(snapshot)
@@ -251,12 +251,12 @@ def refuse_leftover_state(snapshot: JobSnapshot) -> None:
             )
 
 
-def _owners_of(snapshot: JobSnapshot) -> list[ModuleType | type]:
+def _owners_of(snapshot: CapturedGlobals) -> list[ModuleType | type]:
     modules = [sys.modules[name] for name in sorted(snapshot.used)]
     return [*modules, *snapshot.classes]
 
 
-def _state_of(snapshot: JobSnapshot) -> Iterator[tuple[str, object]]:
+def _state_of(snapshot: CapturedGlobals) -> Iterator[tuple[str, object]]:
     """Yield a description and an object for everything that can hold state. The last description of an object wins."""
     yield "an object that one of the job's functions is bound to", snapshot.roots
     for function in snapshot.functions():

@@ -30,7 +30,7 @@ from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
 from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root
 from jobrunner.engine.shipping.packing.package_files import read_packages
 from jobrunner.engine.shipping.packing.side_files import read_side_files
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
 
@@ -45,7 +45,7 @@ def pack_job(
     job: JobGraph,
     spools: BlobSpools | None = None,
     *,
-    snapshot: JobSnapshot | None = None,
+    snapshot: CapturedGlobals | None = None,
     in_place: bool = False,
     bytes_max: int = 1 << 30,
 ) -> bytes:
@@ -107,7 +107,7 @@ def pack_job(
     return packed
 
 
-def _pack_with_values(job: JobGraph, bundle: Bundle, snapshot: JobSnapshot, *, bytes_max: int) -> bytes:
+def _pack_with_values(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals, *, bytes_max: int) -> bytes:
     """Pickle the snapshot into the space that the rest of the bundle leaves, and return the packed bundle."""
     sizes = _sizes_by_name(bundle)
     used_bytes = sum(sizes.values()) + sum(map(len, bundle.texts.values()))
@@ -140,11 +140,11 @@ def _sizes_by_name(bundle: Bundle) -> dict[str, int]:
     return sizes | {file.name: len(file.data) for file in (*bundle.files, *wheels)}
 
 
-def snapshot_of(job: JobGraph) -> JobSnapshot:
-    return JobSnapshot(shipped_functions(job), job.module)
+def snapshot_of(job: JobGraph) -> CapturedGlobals:
+    return CapturedGlobals(shipped_functions(job), job.module)
 
 
-def _runs_top_level(module: ModuleSource, snapshot: JobSnapshot) -> bool:
+def _runs_top_level(module: ModuleSource, snapshot: CapturedGlobals) -> bool:
     """Return False for a module that starts empty on workers, because its top level submits the job."""
     saved = snapshot.modules.get(module.name)
     return saved is None or saved.is_importable

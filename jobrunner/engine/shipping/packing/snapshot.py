@@ -109,7 +109,7 @@ class ReachedValue(msgspec.Struct, eq=False):
         return root
 
 
-class JobSnapshot(Fingerprinter):
+class CapturedGlobals(Fingerprinter):
     """The globals, classes and modules that a job's functions can reach, with their current values.
 
     The search starts at `roots`. `defining_module` has defined the job, and workers import it first.
@@ -598,7 +598,7 @@ class _PickledCall:
 class _SnapshotPickler(CodePickler):
     """A pickler that stores the job's modules, classes and `earlier` values by reference."""
 
-    def __init__(self, file: io.BytesIO, snapshot: JobSnapshot, earlier: Mapping[int, int]) -> None:
+    def __init__(self, file: io.BytesIO, snapshot: CapturedGlobals, earlier: Mapping[int, int]) -> None:
         super().__init__(file)
         self._snapshot = snapshot
         self._earlier = earlier

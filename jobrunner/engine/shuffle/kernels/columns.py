@@ -415,7 +415,8 @@ def _decode_uniform(column: pa.Array) -> pa.Array | None:
         return None
 
 
-# A composite key encodes key and value together, so that Distinct() can drop duplicate values by folding equal rows.
+# A composite key encodes key and value together, so that CountDistinct() can drop duplicate values by folding equal
+# rows.
 #
 #     composite key = encoded key, each 00 replaced by 00 ff │ 00 │ encoded value
 #

@@ -15,7 +15,7 @@ from jobrunner.data.columns.arrow import Integers, aggregate, number_column, num
 from jobrunner.engine.functions.aggregate import Aggregate, defines
 from jobrunner.engine.functions.reducers import (
     Count,
-    Distinct,
+    CountDistinct,
     First,
     Max,
     Mean,
@@ -141,8 +141,8 @@ KERNELS: dict[type[Aggregate], FoldKernel] = {
     Min: _ExtremeKernel("min", np.minimum),
     Max: _ExtremeKernel("max", np.maximum),
     First: _FirstKernel(),
-    # The values of Distinct are part of the keys, so this only removes duplicate rows.
-    Distinct: _ExtremeKernel("min", np.minimum),
+    # The values of CountDistinct are part of the keys, so this only removes duplicate rows.
+    CountDistinct: _ExtremeKernel("min", np.minimum),
 }
 
 

@@ -251,7 +251,7 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
 
 def bound_positions(keys: pa.Array, order: Integers, range_bounds: Sequence[bytes], *, composite: bool) -> Integers:
     """Return the number of keys less than each encoded bound. `order` holds the indices that sort `keys`."""
-    # Each key is escaped and followed by its value, for Distinct(). Escape the bounds likewise.
+    # Each key is escaped and followed by its value, for CountDistinct(). Escape the bounds likewise.
     if composite:
         range_bounds = [bound.replace(b"\x00", b"\x00\xff") + b"\x00" for bound in range_bounds]
     column = binary_column(range_bounds)

@@ -185,10 +185,10 @@ def _partial_column_from_arrow(keys: pa.Array, values: pa.Array, reducer: Aggreg
 
 
 def distinct_values(keys: pa.Array, values: pa.Array) -> pa.Array:
-    """Encode a table's values like keys, for Distinct(). Raises BadValue."""
+    """Encode a table's values like keys, for CountDistinct(). Raises BadValue."""
     encoded = _encode_natively(values)
     if encoded is None:
-        return encode_values(_values(keys), _values(values), required_by="Distinct()")
+        return encode_values(_values(keys), _values(values), required_by="CountDistinct()")
     return encoded
 
 

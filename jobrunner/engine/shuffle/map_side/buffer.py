@@ -437,7 +437,7 @@ class KeyOnlyBuffer(PairBuffer):
 
 
 class DistinctBuffer(PairBuffer):
-    """A buffer for Distinct(), which encodes values like keys. Such values are immutable."""
+    """A buffer for CountDistinct(), which encodes values like keys. Such values are immutable."""
 
     def _read_chunk(self, source: Iterator[object]) -> tuple[int, bool]:
         pairs = take_chunk(source, self._chunk_rows)
@@ -445,7 +445,7 @@ class DistinctBuffer(PairBuffer):
             return 0, False
         keys, values = unzip(pairs)
         self._keys.add(keys)
-        self._add_values(encode_values(keys, values, required_by="Distinct()"))
+        self._add_values(encode_values(keys, values, required_by="CountDistinct()"))
         return len(pairs), is_large(pairs[-1])
 
 

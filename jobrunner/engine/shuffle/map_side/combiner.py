@@ -4,7 +4,7 @@
     None                  NullCombiner       all rows
     a function            FunctionCombiner   the pairs that the function yields
     Count()               CountCombiner      (key, count)
-    Distinct()            DistinctCombiner   one for each key and distinct value
+    CountDistinct()            DistinctCombiner   one for each key and distinct value
     Sum(), Mean() ...     FoldCombiner       (key, state), from a kernel
     any other aggregate   PythonCombiner     (key, serialized state)
 
@@ -24,7 +24,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import binary_scalar, number_column
 from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import UnsupportedKey
-from jobrunner.engine.functions.reducers import BadValue, Count, Distinct
+from jobrunner.engine.functions.reducers import BadValue, Count, CountDistinct
 from jobrunner.engine.functions.user_function import BadPair, UserFunction, prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, key_columns, keys_of, make_rows
 from jobrunner.engine.shuffle.kernels.fold import fold_rows, kernel_for, with_first_originals
@@ -59,7 +59,7 @@ def combiner_for(
             return NullCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
         case Count():
             return CountCombiner(KeyOnlyBuffer(bytes_max), combine, bytes_max // 16)
-        case Distinct():
+        case CountDistinct():
             return DistinctCombiner(DistinctBuffer(bytes_max), combine)
         case Aggregate() if kernel_for(combine):
             return FoldCombiner(PairBuffer(bytes_max, combine), combine)

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, number_column, offsets_of, pieces
-from jobrunner.engine.functions.reducers import Distinct
+from jobrunner.engine.functions.reducers import CountDistinct
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.engine.shuffle.files.merge import merge_all
@@ -164,7 +164,7 @@ class MapOutputWriter:
         self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for pending rows.
         self._pending_bytes_max = self._half_buffer
 
-        self._is_composite = isinstance(combine, Distinct)  # Each key includes its value. See kernels/columns.py.
+        self._is_composite = isinstance(combine, CountDistinct)  # Each key includes its value. See kernels/columns.py.
         self._sorts_values = plan.sort_values and is_reduced
         groups = groups or GroupIterator()
         self._combiner = combiner_for(

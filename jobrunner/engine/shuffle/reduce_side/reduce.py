@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jobrunner.engine.functions.aggregate import Aggregate, defines, is_fold
-from jobrunner.engine.functions.reducers import Count, Distinct, Each
+from jobrunner.engine.functions.reducers import Count, CountDistinct, Identity
 from jobrunner.engine.functions.user_function import UserFunction, prepare_function
 from jobrunner.engine.shuffle.files.merge import fold_batches, merge_all, sort_group
 from jobrunner.engine.shuffle.files.runs import SortedRun
@@ -60,7 +60,7 @@ def reduce_partition(
 
 
 def reduce_rows(
-    runs: Sequence[SortedRun], reducer: "Aggregate | Each", limits: ShufflePlan, scratch: Path
+    runs: Sequence[SortedRun], reducer: "Aggregate | Identity", limits: ShufflePlan, scratch: Path
 ) -> Iterator[pa.RecordBatch]:
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if is_fold(reducer):
@@ -79,7 +79,7 @@ def gives_rows(reducer: object) -> bool:
     """Return True if the reducer's rows are its final output, with no need to convert them to Python values."""
     if is_fold(reducer):
         return not defines(reducer, "finish") and not defines(reducer, "deserialize")
-    return isinstance(reducer, Each)
+    return isinstance(reducer, Identity)
 
 
 def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
@@ -124,8 +124,8 @@ def _finish(
     batches: Iterator[pa.RecordBatch], reducer: Aggregate, groups: GroupIterator
 ) -> Iterator[tuple[object, object]]:
     """Convert folded batches with distinct keys to output pairs. `groups` holds the current key, for errors."""
-    # The rows of Distinct have one key for each distinct (key, value) pair.
-    if isinstance(reducer, Distinct):
+    # The rows of CountDistinct have one key for each distinct (key, value) pair.
+    if isinstance(reducer, CountDistinct):
         batches = fold_batches(map(count_distinct, batches), Count())
         reducer = Count()
     for rows in batches:

@@ -355,7 +355,7 @@ def pair(row):
 
 def total(key, values):
     if key == 4 and os.environ.get("".join(["BRO", "KEN"])):
-        raise jr.Fatal("broken")
+        raise jr.NonRetryableError("broken")
     yield key, sum(values)
 
 job = jr.Job(map=pair, reduce=total, output_format="jsonl")

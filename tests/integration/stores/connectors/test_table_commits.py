@@ -27,7 +27,7 @@ from jobrunner.connectors.iceberg import catalog as iceberg_catalog
 from jobrunner.data.formats.lakehouse.formats import open_table
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange
 from jobrunner.protocol.run_report import RunReport, as_repeat
-from jobrunner.support.errors import CommitRefused, CorruptData, Refused, StagingGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, RequestRefused, StagingGone, StorageFailed
 from jobrunner.support.failpoints import NAMES
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
@@ -404,7 +404,7 @@ def test_failed_job_leaves_no_trace(lake: Lake) -> None:
     job = ready(lake, "error")
     with job.committer.open_attempt(1, 0, 999) as paused:
         paused.create("day=z/part-00001.parquet").write(b"zombie")
-        with pytest.raises(Refused, match="has run before"):
+        with pytest.raises(RequestRefused, match="has run before"):
             job.attempt(NEW)
         assert [job.committer.clean_up(), job.committer.clean_up()] == [True, False]
         with pytest.raises((StagingGone, FileNotFoundError)):

@@ -24,7 +24,7 @@ import jobrunner as jr
 def parse(line):
     day, n = line.split()
     if n == "fail":
-        raise jr.Fatal("bad line")
+        raise jr.NonRetryableError("bad line")
     # The types are known only once both tasks have run.
     yield {"day": day, "n": int(n), "note": "late" if day == "b" else None}
 

@@ -21,7 +21,7 @@ from jobrunner.cluster.run_directory import RunDirectory
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.protocol.client import JobState, KillJob
 from jobrunner.protocol.status import JobStatus
-from jobrunner.support.errors import JobKilled, SpecError, TaskError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobKilled, SpecError, TaskError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
 from tests.support.commits import commit_fixtures
@@ -145,8 +145,8 @@ def test_cluster_error_keeps_and_reports_cluster_directory(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob
 ) -> None:
     """The masters' logs are needed for diagnosis."""
-    masters.fail_submit = Unavailable("no leader")
-    with pytest.raises(Unavailable) as caught:
+    masters.fail_submit = ClusterUnavailable("no leader")
+    with pytest.raises(ClusterUnavailable) as caught:
         run(preforked, built)
     assert str(preforked.cluster.directory) in caught.value.__notes__[0]
     assert preforked.cluster.kept and preforked.cluster.stopped == 1
@@ -155,8 +155,8 @@ def test_cluster_error_keeps_and_reports_cluster_directory(
 def test_deleted_cluster_directory_is_reported(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:
     """If /tmp is emptied mid-run, the error must not blame the masters or point to deleted logs."""
     preforked.cluster.is_deleted = True
-    masters.fail_submit = Unavailable("no leader")
-    with pytest.raises(Unavailable, match=f"{preforked.cluster.directory} was deleted"):
+    masters.fail_submit = ClusterUnavailable("no leader")
+    with pytest.raises(ClusterUnavailable, match=f"{preforked.cluster.directory} was deleted"):
         run(preforked, built)
     assert not preforked.cluster.kept
 

@@ -19,14 +19,14 @@ from jobrunner.protocol.locks import LockList
 from jobrunner.protocol.status import ClusterHistory, JobHistory, JobList, JobStatus
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import (
+    ClusterUnavailable,
     CorruptData,
     JobKilled,
+    OutcomeUnknown,
     OutputBusy,
-    Refused,
+    RequestRefused,
     SpecError,
     TaskError,
-    Unavailable,
-    Unknown,
     UnknownJob,
 )
 from jobrunner.support.ids import JobId, job_id_from_number
@@ -100,7 +100,7 @@ def test_code_deleted_with_another_job_is_uploaded_again(
             if len(times) == 1:
                 del masters.blobs[message.code]
             if message.code not in masters.blobs:
-                raise Refused("send it first")
+                raise RequestRefused("send it first")
         return await kept(message, **limits)
 
     monkeypatch.setattr(masters, "call", call)
@@ -157,8 +157,8 @@ def test_unknown_outcome_error_includes_job_id(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
     """The caller needs the id to find out."""
-    masters.fail_submit = Unknown("no answer")
-    with pytest.raises(Unknown, match="`jobrunner status j-") as caught:
+    masters.fail_submit = OutcomeUnknown("no answer")
+    with pytest.raises(OutcomeUnknown, match="`jobrunner status j-") as caught:
         client.submit(WORDCOUNT, input=text, output=tmp_path / "out")
     assert caught.value.fields["job"] in masters.jobs
 
@@ -194,7 +194,7 @@ def test_submit_reuploads_code_after_waiting_for_cleanup(
 
     async def call(message: Any, **limits: Any) -> Any:
         if isinstance(message, SubmitJob) and message.code not in masters.blobs:
-            raise Refused("send it first")
+            raise RequestRefused("send it first")
         return await kept(message, **limits)
 
     monkeypatch.setattr(masters, "_wait", cleaned)
@@ -289,7 +289,7 @@ def test_closed_client_raises(masters: FakeMasters) -> None:
     client.close()
     client.close()
     assert masters.closed
-    with pytest.raises(Unavailable, match="closed"):
+    with pytest.raises(ClusterUnavailable, match="closed"):
         client.cluster()
 
 

@@ -18,7 +18,7 @@ from jobrunner.client.remote.handle import new_job_handle
 from jobrunner.data.storage.options import DEFAULT_STORAGE
 from jobrunner.protocol.client import GetCluster, JobState
 from jobrunner.protocol.status import ClusterInfo
-from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused
 from jobrunner.support.settings.structs import LimitsSection
 from jobrunner.support.system.gc_pause import gc_paused
 from tests.support.fakes.cli import JOB, FakeMasters, status_of
@@ -27,7 +27,7 @@ from tests.support.fakes.cli import JOB, FakeMasters, status_of
 @pytest.fixture
 def remote() -> Iterator[ClusterConnection]:
     def connect() -> Any:
-        raise Unavailable("there is no cluster here")
+        raise ClusterUnavailable("there is no cluster here")
 
     made = ClusterConnection(connect, LimitsSection())
     yield made
@@ -41,14 +41,14 @@ def test_results_and_errors_return_to_calling_thread(remote: ClusterConnection) 
     async def double(number: int) -> int:
         await asyncio.sleep(0)
         if number == 3:
-            raise Refused("three")
+            raise RequestRefused("three")
         return 2 * number
 
     def work(number: int) -> None:
         for _ in range(50):
             try:
                 responses.append(remote.run(double(number)))
-            except Refused as error:
+            except RequestRefused as error:
                 responses.append(str(error))
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]
@@ -155,7 +155,7 @@ def test_closing_client_aborts_pending_call(remote: ClusterConnection) -> None:
     remote.close()
     thread.join(60)
     assert ends == ["cancelled"]
-    with pytest.raises(Unavailable):
+    with pytest.raises(ClusterUnavailable):
         remote.run(wait_for_ever())
 
 

@@ -17,7 +17,16 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from jobrunner import Client, LockBusy, LockInDoubt, LockLost, Refused, SpecError, Unavailable, Unknown
+from jobrunner import (
+    Client,
+    ClusterUnavailable,
+    LockBusy,
+    LockInDoubt,
+    LockLost,
+    OutcomeUnknown,
+    RequestRefused,
+    SpecError,
+)
 from jobrunner.cli.app import make_app
 from jobrunner.cli.commands.locks import run_while_locked
 from jobrunner.cli.output.formatting import change_object, locks_text
@@ -102,12 +111,12 @@ class Delayed:
             await asyncio.to_thread(self._may_end.wait, 60)
         elif self._late is None and isinstance(getattr(message, "operation", None), self._operation):
             self._late = message
-            raise Unknown("nobody answers")
+            raise OutcomeUnknown("nobody answers")
         return await self._call(message, **times)
 
     def arrive(self) -> None:
         assert self._late is not None
-        with contextlib.suppress(Refused):
+        with contextlib.suppress(RequestRefused):
             asyncio.run(self._masters.requests.handle(self._late))
         self._may_end.set()
         self._other.join()
@@ -117,7 +126,7 @@ def test_acquire_arriving_after_its_release_has_no_effect(masters: FakeMasters) 
     """Otherwise the orphaned lock would be held for the lifetime of the session."""
     with client_over(masters) as client:
         delayed = Delayed(masters, client, Acquire)
-        with pytest.raises(Unknown):
+        with pytest.raises(OutcomeUnknown):
             client.lock("x").acquire()
         delayed.arrive()
         assert not masters.state.service.names.locks
@@ -129,7 +138,7 @@ def test_abandoned_write_cannot_overtake_later_write(masters: FakeMasters) -> No
     """The caller expects its last write to win."""
     with client_over(masters) as client:
         delayed = Delayed(masters, client, Transact)
-        with pytest.raises(Unknown):
+        with pytest.raises(OutcomeUnknown):
             client.kv.put("k", "old")
         client.kv.put("k", "new")
         delayed.arrive()
@@ -148,7 +157,7 @@ def test_release_is_retried_after_transient_refusal(masters: FakeMasters) -> Non
             nonlocal refused
             if isinstance(getattr(message, "operation", None), Release) and not refused:
                 refused += 1
-                raise Refused("client 1 has 1024 unacknowledged requests")
+                raise RequestRefused("client 1 has 1024 unacknowledged requests")
             return await FakeMasters.call(masters, message, **times)
 
         masters.call = call  # type: ignore[method-assign]
@@ -207,7 +216,7 @@ def test_lock_object_allows_only_one_holder(client: Client) -> None:
     lock = client.lock("x")
     with pytest.raises(LockLost):
         lock.token  # noqa: B018
-    with lock, pytest.raises(Refused, match="in use"):
+    with lock, pytest.raises(RequestRefused, match="in use"):
         lock.acquire()
 
 
@@ -253,7 +262,7 @@ def test_failed_keepalive_is_retried_immediately(masters: FakeMasters, client: C
         nonlocal tries
         if isinstance(message, KeepAlive):
             tries += 1
-            raise Unavailable("nobody answers")
+            raise ClusterUnavailable("nobody answers")
         return await FakeMasters.call(masters, message, **times)
 
     masters.call = call  # type: ignore[method-assign]
@@ -281,7 +290,7 @@ def test_holder_detects_force_release(masters: FakeMasters, client: Client) -> N
         assert lock.state is LeaseState.LOST
         assert lock.release() is False
         other.check()
-        with pytest.raises(Refused, match="not held"):
+        with pytest.raises(RequestRefused, match="not held"):
             client.release_lock("x", reason="again")
     assert client.locks().forced[0].reason == "stuck"
 

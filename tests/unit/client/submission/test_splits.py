@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner import Each, Job, Sum, batch
+from jobrunner import Identity, Job, Sum, batch
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
 from jobrunner.support.settings.structs import InputSection, Settings
@@ -46,5 +46,5 @@ def test_split_size_is_unchanged_for_record_functions_or_explicit_setting(tmp_pa
 
 def test_split_size_is_unchanged_for_sort(tmp_path: Path) -> None:
     """A sort combines nothing, so a larger split would only add a spill and a merge."""
-    job = Job(map=batch(lambda lines: None), reduce=Each())
+    job = Job(map=batch(lambda lines: None), reduce=Identity())
     assert splits(tmp_path, job, 512, 2) == 16

@@ -57,7 +57,7 @@ def test_limit_applies_to_each_source_and_to_every_kind_of_function(books: Path,
 
 def test_bad_record_matters_only_within_the_limit(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text("1\n2\n{\n4\n")
-    job = jr.Job(map=echo, reduce=jr.Each(), partition=jr.TotalOrder(), input_format="jsonl")
+    job = jr.Job(map=echo, reduce=jr.Identity(), partition=jr.TotalOrder(), input_format="jsonl")
     options: Any = {"input": tmp_path / "a.jsonl", "inline": True}
     assert keys(job.run(output=tmp_path / "two", limit=2, **options)) == ["1", "2"]
     with pytest.raises(jr.TaskError, match="the record at byte 4"):

@@ -9,7 +9,7 @@ from jobrunner.cluster.web.api.app import EncodedResponse, ResponseCache
 from jobrunner.cluster.web.api.events import EventBatch, batch_after
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import Changes, GetChanges, JobChange, JobHistory, JobHistoryEntry
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import ClusterUnavailable
 from tests.support.fakes.cli import JOB
 from tests.support.fakes.web import FakeSource
 
@@ -41,14 +41,14 @@ def test_errors_are_not_cached() -> None:
     """The next request may succeed."""
 
     async def fail() -> EncodedResponse:
-        raise Unavailable("no leader")
+        raise ClusterUnavailable("no leader")
 
     async def make() -> EncodedResponse:
         return EncodedResponse(b"ok", {})
 
     async def main() -> None:
         cache = ResponseCache(lambda: 7)
-        with pytest.raises(Unavailable):
+        with pytest.raises(ClusterUnavailable):
             await cache.get("a", 7, fail)
         assert (await cache.get("a", 7, make)).body == b"ok"
 

@@ -10,7 +10,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.disk import BACKGROUND_SYNC_BYTES, FileSink, PosixDisk
 from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, part_name, staging_paths
 from jobrunner.protocol.values import OutputFile
-from jobrunner.support.errors import Refused, SpecError, StagingGone
+from jobrunner.support.errors import RequestRefused, SpecError, StagingGone
 from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.commit_fixtures import make_commit, run_attempt, set_up
 
@@ -71,7 +71,7 @@ def test_attempt_never_runs_twice_in_same_directory(tmp_path: Path) -> None:
     commit = make_commit(tmp_path / "out")
     set_up(commit)
     run_attempt(commit, 0, token=5)
-    with pytest.raises(Refused, match="has run before"):
+    with pytest.raises(RequestRefused, match="has run before"):
         commit.open_attempt(0, 0, 5)
 
 

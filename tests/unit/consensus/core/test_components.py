@@ -24,7 +24,7 @@ from jobrunner.consensus.core.quorums import majority, quorum_index
 from jobrunner.consensus.raft.elections import VoteResult, tally
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.raft.messages import PreVoteRequest, VoteReply
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import MemberId
 
 names = [MemberId(f"m{master_id}") for master_id in range(1, 8)]
@@ -207,7 +207,7 @@ def test_decoder_rejects_inconsistent_appends() -> None:
         Append(1, 1, 1, 1, (entry,)),
         Append(3, 1, 1, 1, (entry, entry)),
     ):
-        with pytest.raises(Refused):
+        with pytest.raises(RequestRefused):
             RaftEngine.decode(encode_message(message))
 
 
@@ -215,7 +215,7 @@ def test_decoder_rejects_inconsistent_appends() -> None:
 def test_arbitrary_bytes_decode_or_raise_refused(data: bytes) -> None:
     try:
         RaftEngine.decode(data)
-    except Refused:
+    except RequestRefused:
         pass
 
 

@@ -7,7 +7,7 @@ from jobrunner.consensus.core.engine import Engine, status_of
 from jobrunner.consensus.core.messages import Append, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply
 from jobrunner.consensus.core.progress import ProgressState
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.support.errors import CorruptData, NotLeader, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CorruptData, NotLeader, RequestRefused
 from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS, ManualGroup
 
@@ -223,11 +223,11 @@ def test_proposals_are_rejected_by_followers_and_over_limits() -> None:
     with pytest.raises(NotLeader) as refusal:
         group.engines[M2].propose(b"x")
     assert refusal.value.fields["leader"] == "h1:1"
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         engine.propose(b"x" * 900)
     for _ in range(2):
         engine.propose(b"x" * 400)
-    with pytest.raises(Unavailable):
+    with pytest.raises(ClusterUnavailable):
         engine.propose(b"x" * 400)
     group.stabilize()
     engine.propose(b"x" * 400)

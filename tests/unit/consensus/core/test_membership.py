@@ -25,7 +25,7 @@ from jobrunner.consensus.core.messages import (
 )
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.raft.messages import PreVoteRequest, VoteReply
-from jobrunner.support.errors import ChangePending, CorruptData, MemberRefused, Unavailable
+from jobrunner.support.errors import ChangePending, ClusterUnavailable, CorruptData, MemberRefused
 from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS, ManualGroup
 
@@ -84,7 +84,7 @@ def test_change_requires_committed_configuration() -> None:
     group.join(M4)
     group.stabilize()
     engine.transfer(M2)
-    with pytest.raises(Unavailable, match="transfer is in progress"):
+    with pytest.raises(ClusterUnavailable, match="transfer is in progress"):
         engine.change_members(Remove(M4))
 
 

@@ -20,7 +20,7 @@ from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest, Prepa
 from jobrunner.consensus.paxos.state import Elector, Proposer
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.raft.messages import VoteRequest
-from jobrunner.support.errors import QuorumAtRisk, Refused
+from jobrunner.support.errors import QuorumAtRisk, RequestRefused
 from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS
 from tests.support.consensus.paxos_group import M1, M2, M3, M4, M5, M6, PaxosGroup, without
@@ -349,11 +349,11 @@ def test_change_that_would_leave_no_election_quorum_is_refused() -> None:
 )
 def test_message_round_trips_and_is_refused_by_raft(message: ConsensusMessage) -> None:
     assert PaxosEngine.decode(encode_message(message)) == message
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         RaftEngine.decode(encode_message(message))
 
 
 def test_votes_and_suffixes_with_gaps_are_refused() -> None:
     for message in (VoteRequest(3, 2, 1), Suffix(3, Append(3, 5, 1, 1, (Entry(2, 2, EntryKind.NOOP),)))):
-        with pytest.raises(Refused):
+        with pytest.raises(RequestRefused):
             PaxosEngine.decode(encode_message(message))

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from jobrunner import Csv, JsonLines, Parquet, Text
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import InputFormat, open_file_range
-from jobrunner.support.errors import BadInput, Fatal
+from jobrunner.support.errors import BadInput, NonRetryableError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
@@ -148,7 +148,8 @@ def test_exceeding_bad_record_limit_fails(tmp_path: Path) -> None:
     path.write_bytes(b"no json\n" * 3)
     assert len(read(path, JsonLines(), most=3)[1]) == 3
     with pytest.raises(
-        Fatal, match=r"more than input.bad_records_max = 2 bad records; the last one is the record at .*, byte 16"
+        NonRetryableError,
+        match=r"more than input.bad_records_max = 2 bad records; the last one is the record at .*, byte 16",
     ):
         read(path, JsonLines(), most=2)
 

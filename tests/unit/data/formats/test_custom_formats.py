@@ -298,7 +298,7 @@ def test_built_in_writer_needs_no_garbage_collection(name: str, monkeypatch: pyt
         ({"input_format": Reads}, r"an instance, as in Reads\(\)"),
         ({"input_format": jr.FileInputFormat()}, r"does not implement read\(\)"),
         ({"input_format": jr.InputFormat()}, r"does not implement splits\(\)"),
-        ({"input_format": "records"}, r"needs options, as in Records\(\.\.\.\)"),
+        ({"input_format": "records"}, r"needs options, as in FixedLength\(\.\.\.\)"),
         ({"input_format": "lines"}, "must be text, csv"),
         ({"output_format": Reads(None)}, "an instance of OutputFormat"),
         ({"output_format": type("Odd", (Writes,), {"extension": "/x"})(None)}, "extension of Odd .* not '/x'"),
@@ -310,7 +310,7 @@ def test_incomplete_format_is_rejected_by_job(options: dict[str, Any], message: 
 
 
 def test_plan_describes_built_in_format_by_name_and_options() -> None:
-    assert describe_format(jr.Records(9, 2)) == {"type": "records", "length": 9, "key_length": 2}
+    assert describe_format(jr.FixedLength(9, 2)) == {"type": "records", "length": 9, "key_length": 2}
     assert load_format({"type": "parquet", "columns": ["a"]}) == jr.Parquet(("a",))
     with pytest.raises(jr.SpecError, match="newer version"):
         load_format({"type": "parquet", "filter": "a > 1"})

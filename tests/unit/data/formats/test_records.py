@@ -84,7 +84,7 @@ def test_dates_outside_python_range_are_rejected() -> None:
 def test_limited_reader_reports_positions(tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b"aabbcc")
     files = [stat_input(str(tmp_path / "in"))]
-    plan = InputPlan(jr.Records(2), bad_records="skip")
+    plan = InputPlan(jr.FixedLength(2), bad_records="skip")
     reader = RecordBudget(2).open_file_range(plan, files, FileRange(0, 0, 6), {}, ignore_record)
     assert list(reader) == [[b"aa", b"bb"]]
     assert reader.position(1).offset == reader.positions(2).position(1).offset == 2

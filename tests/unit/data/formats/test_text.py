@@ -118,7 +118,7 @@ def test_arrow_reads_delimited_pairs(format: Any, key: str, tmp_path: Path) -> N
     assert list(table.to_pydict().values()) == [["a"], ["1"]]
 
 
-@pytest.mark.parametrize("format", ["lines", jr.Records(2)])
+@pytest.mark.parametrize("format", ["lines", jr.FixedLength(2)])
 def test_pairs_without_a_separator_are_not_guessed(format: Any, tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="end of the key"):
         list(written(format, [("a", "b")], tmp_path))

@@ -103,7 +103,7 @@ def test_missing_method_names_fix() -> None:
         ("A.sin()", "if Polars has sin, write the whole expression with pl.col"),
         ("A.list.sum()", "if Polars has list.sum"),
         ("jr.sum_horizontal(A)", "if Polars has sum_horizontal"),
-        ("A.n_unique()", "jr.Distinct"),
+        ("A.n_unique()", "jr.CountDistinct"),
         ("jr.First('a').over('b')", "join"),
         ("jr.Sum('a') / jr.Count()", "with_columns"),
         ("jr.read_cvs", "the readers are .*read_csv"),

@@ -13,7 +13,20 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from jobrunner import Each, Fatal, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, task, whole_split
+from jobrunner import (
+    Identity,
+    Job,
+    NonRetryableError,
+    SpecError,
+    Step,
+    Sum,
+    TotalOrder,
+    batch,
+    counter,
+    param,
+    task,
+    whole_split,
+)
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.bad_records import BadRecords
@@ -38,7 +51,9 @@ def counted(name: Any, amount: Any) -> dict[str, int]:
 
 @pytest.mark.parametrize("amount", [0.5, -1.5, np.float32(0.5), np.array(0.5), Decimal("1.000000000000000000001")])
 def test_counter_rejects_fraction(amount: Any) -> None:
-    with pytest.raises(Fatal, match=r"counter 'waited' can only count whole numbers, not .*; count in a smaller unit"):
+    with pytest.raises(
+        NonRetryableError, match=r"counter 'waited' can only count whole numbers, not .*; count in a smaller unit"
+    ):
         counted("waited", amount)
 
 
@@ -48,7 +63,7 @@ def test_counter_accepts_integer_of_any_type(amount: Any) -> None:
 
 
 def test_counter_rejects_fraction_assigned_to_its_value() -> None:
-    with pytest.raises(Fatal, match="counter 'waited'"):
+    with pytest.raises(NonRetryableError, match="counter 'waited'"):
         run_inline(Job(map=lambda line: setattr(counter("waited"), "value", 0.5)), ["a"])
 
 
@@ -205,7 +220,7 @@ def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -
 
 @pytest.mark.parametrize("function", ONCE_A_TASK)
 def test_file_name_in_multi_file_task_raises_with_working_fix(tmp_path: Path, function: Any) -> None:
-    with pytest.raises(Fatal, match=r"reads 3 files.*input\.split_files_max=1"):
+    with pytest.raises(NonRetryableError, match=r"reads 3 files.*input\.split_files_max=1"):
         lines_by_file(tmp_path, function, {})
     assert lines_by_file(tmp_path, function, {"input.split_files_max": 1}) == LINES_BY_FILE
 
@@ -216,7 +231,7 @@ def test_file_name_of_each_record_is_available_in_multi_file_task(tmp_path: Path
 
 
 def test_total_order_sampling_provides_file_names(tmp_path: Path) -> None:
-    job = Job(map=with_records, reduce=Each(), partition=TotalOrder())
+    job = Job(map=with_records, reduce=Identity(), partition=TotalOrder())
     assert [bound[1:] for bound in planned(tmp_path, job, {}).stages[0].shuffle.range_bounds] == [b"b.txt", b"c.txt"]
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from jobrunner import Each, Job, TotalOrder, batch
+from jobrunner import Identity, Job, TotalOrder, batch
 from jobrunner.client.submission import input_sampler
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
@@ -50,7 +50,7 @@ def first_digits(lines: pa.RecordBatch) -> pa.RecordBatch:
 def test_submitter_samples_enough_of_sorted_input(tmp_path: Path) -> None:
     keys = np.arange(100_000, 160_000)
     (tmp_path / "in").write_text("".join(f"{key:<100}\n" for key in keys.tolist()))
-    job = Job(map=first_digits, reduce=Each(), partition=TotalOrder())
+    job = Job(map=first_digits, reduce=Identity(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=500)
     range_bounds = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.range_bounds
     assert range_bounds is not None

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from jobrunner import (
     Count,
-    Distinct,
-    Each,
+    CountDistinct,
+    Identity,
     Job,
     SpecError,
     Step,
@@ -61,7 +61,7 @@ def by_line(lines: pa.RecordBatch) -> pa.RecordBatch:
 def test_output_is_totally_ordered(lines: list[str]) -> None:
     """Duplicate lines are kept, since nothing is reduced."""
     for function in (by_line, lambda line: [(line, None)]):
-        job = Job(map=function, reduce=Each(), partition=TotalOrder())
+        job = Job(map=function, reduce=Identity(), partition=TotalOrder())
         assert [key for key, _ in run_inline(job, lines, reducers=3)] == sorted(lines)
 
 
@@ -70,7 +70,7 @@ def test_range_bounds_are_deterministic() -> None:
     with TemporaryDirectory() as name:
         for number in range(3):
             Path(name, f"{number}").write_text("".join(f"{i * 7919 % 50_000:05}\n" for i in range(number, 50_000, 3)))
-        job = Job(map=by_line, reduce=Each(), partition=TotalOrder(), output_format="lines")
+        job = Job(map=by_line, reduce=Identity(), partition=TotalOrder(), output_format="lines")
         plans = []
         for _ in range(2):
             request = make_request(job, input=name, output=f"{name}-out", reducers=4)
@@ -116,7 +116,7 @@ def test_sampling_accepts_every_valid_map_function(tmp_path: Path, job: Job) -> 
 def test_sampling_error_names_map_function(tmp_path: Path) -> None:
     """The job has not been submitted yet, so only the client can report the error."""
     (tmp_path / "in").write_text("a\n")
-    job = Job(map=lambda line: 1 // 0, reduce=Each(), partition=TotalOrder())
+    job = Job(map=lambda line: 1 // 0, reduce=Identity(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=2)
     with pytest.raises(SpecError, match=r"partition: map .* failed on a sample .* ZeroDivisionError"):
         prepare(request, checked_settings(None), slots=lambda: 2)
@@ -133,7 +133,12 @@ def test_sample_positions_cover_all_files() -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"reduce": Each()}, {"reduce": Count()}, {"reduce": Distinct()}, {"reduce": Each(), "combine": Count()}],
+    [
+        {"reduce": Identity()},
+        {"reduce": Count()},
+        {"reduce": CountDistinct()},
+        {"reduce": Identity(), "combine": Count()},
+    ],
     ids=str,
 )
 def test_later_step_is_sorted_into_even_parts_and_maps_once(options: dict[str, Any], tmp_path: Path) -> None:

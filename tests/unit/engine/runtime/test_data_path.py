@@ -16,7 +16,7 @@ import msgspec
 import pyarrow as pa
 import pytest
 
-from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
+from jobrunner import Collect, Count, CountDistinct, First, Identity, Max, Mean, Min, Sum, TopK, batch, whole_split
 from jobrunner.data.formats.textual.text import Text, TextWriter
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.total_order import choose_range_bounds
@@ -42,7 +42,7 @@ KEYS: list[list[Any]] = [
     ["1", 1, True, 1.0, None, (1,), 1 << 80],
 ]
 NUMBERS: list[list[Any]] = [[1], [0, 300, -7], [0.5, -2.25, -0.0], [(1 << 63) - 1, 1 << 62]]
-REDUCERS = [Sum(), Sum(), Mean(), Min(), Max(), First(), Count(), Distinct(), TopK(2), Each(), Collect()]
+REDUCERS = [Sum(), Sum(), Mean(), Min(), Max(), First(), Count(), CountDistinct(), TopK(2), Identity(), Collect()]
 
 Pairs = list[tuple[Any, Any]]
 

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
-from jobrunner import Count, Distinct, Job, Mean, Sum, from_items
+from jobrunner import Count, CountDistinct, Job, Mean, Sum, from_items
 from jobrunner.data.formats.outputs import BadOutput, StoredPart, writing
 from jobrunner.data.formats.registry import output_format
 from jobrunner.data.formats.values import pairs as table_pairs
@@ -87,7 +87,7 @@ def test_scalars_work_as_keys_and_sorted_values_of_a_job() -> None:
     rows = [[3, 1], [1, 3], [5, 2]]
     assert run_inline(Job(map=lambda row: [(np.argmin(row), 1), (0, 1)], reduce=Sum()), rows) == [(0, 4), (1, 2)]
     assert run_inline(Job(map=np.array, reduce=Count()), rows) == [(1, 2), (2, 1), (3, 2), (5, 1)]
-    assert run_inline(Job(map=lambda row: [("n", np.max(row))], reduce=Distinct()), rows) == [("n", 2)]
+    assert run_inline(Job(map=lambda row: [("n", np.max(row))], reduce=CountDistinct()), rows) == [("n", 2)]
 
 
 def test_sum_of_timedeltas_is_not_an_integer() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from jobrunner import Each, Job, SpecError, Sum, TotalOrder, batch, whole_split
+from jobrunner import Identity, Job, SpecError, Sum, TotalOrder, batch, whole_split
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
 from jobrunner.engine.runtime.user_code import UserCodeError
@@ -76,7 +76,7 @@ def test_total_order_samples_whole_split_function(tmp_path: Path) -> None:
     def lines_of(lines: Iterator[str]) -> Iterator[tuple[str, None]]:
         return ((line, None) for line in lines)
 
-    job = Job(map=lines_of, reduce=Each(), partition=TotalOrder())
+    job = Job(map=lines_of, reduce=Identity(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
     range_bounds = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.range_bounds
     assert range_bounds is not None and [bound[1:] for bound in range_bounds] == [b"100", b"200"]

@@ -24,7 +24,7 @@ from jobrunner.protocol.worker import (
     Verdict,
     WorkerHeartbeat,
 )
-from jobrunner.support.errors import NotLeader, OutputBusy, Refused, SessionEnded, UnknownJob
+from jobrunner.support.errors import NotLeader, OutputBusy, RequestRefused, SessionEnded, UnknownJob
 from jobrunner.support.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
 from jobrunner.worker.core.attempts import AttemptTable
 from tests.support.masters.fake_cluster import (
@@ -107,7 +107,7 @@ def test_active_jobs_cannot_have_nested_outputs(cluster: FakeCluster, outputs: t
 def test_job_with_missing_blobs_is_rejected(cluster: FakeCluster) -> None:
     """Workers could never run it."""
     stages = [StageSpec(MAP, TaskKind.MAP, 1, final=True)]
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         cluster.propose(Submit(SubmitJob(JOB, "x", "/o", Hash("a" * 64), Hash("b" * 64), stages, 4, 1)))
 
 
@@ -231,7 +231,7 @@ def test_late_request_for_lost_map_output_is_rejected(cluster: FakeCluster) -> N
     cluster.finish_all("reduce")
     assert map_outputs(cluster.state, JOB, MAP).owner
     cluster.propose(EndSession(sessions[0], "gone"))
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         map_outputs(cluster.state, JOB, MAP)
 
 

@@ -9,7 +9,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import PartitionShare, TaskKind
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapResult, Verdict
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 from tests.support.masters.fake_cluster import JOB, FakeCluster, map_outputs
 from tests.support.masters.stage_graphs import one_to_one_from
@@ -163,7 +163,7 @@ def test_readers_see_lost_owners_only_for_unneeded_output() -> None:
     outputs = map_outputs(chain.state, JOB, StageName("1-reduce"))
     addresses = [outputs.owners[number].address for number in outputs.owner]
     assert not addresses[done] and addresses[1 - done]
-    with pytest.raises(Refused, match="no partition needs it"):
+    with pytest.raises(RequestRefused, match="no partition needs it"):
         map_outputs(chain.state, JOB, StageName("1-map"))
 
 

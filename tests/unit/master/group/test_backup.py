@@ -18,7 +18,7 @@ from jobrunner.master.state.commands import BeginClient, CommandEntry, RaiseLeve
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.locks import Acquire, LockGrant, Put, Transact
-from jobrunner.support.errors import CorruptData, LogTooNew, Refused
+from jobrunner.support.errors import CorruptData, LogTooNew, RequestRefused
 from jobrunner.support.ids import ClientId, Epoch, MemberId
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
 from tests.support.masters.fake_cluster import HOST, JOB, FakeCluster, finish_maps, start_job
@@ -72,7 +72,7 @@ def test_restored_tokens_exceed_all_previously_issued_ones() -> None:
 @pytest.mark.parametrize("now_ms", [0, -1, 999, (1 << 53) * 1000])
 def test_implausible_clock_is_rejected_as_token_source(now_ms: int) -> None:
     """Tokens derived from 1970 would be too low, and not every store can compare tokens above 2^53."""
-    with pytest.raises(Refused, match="clock"):
+    with pytest.raises(RequestRefused, match="clock"):
         reset_for_new_group(MasterState(), now_ms)
 
 

@@ -19,7 +19,7 @@ from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
 from jobrunner.protocol.rpc.connection import Peer
 from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.support.errors import MemberBehind, QuorumAtRisk, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, MemberBehind, QuorumAtRisk, RequestRefused
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
 from tests.support.fakes.rpc import TOKEN, Recorder, serving
@@ -134,9 +134,9 @@ def test_master_id_has_one_learner_and_address_has_one_id() -> None:
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         await changes.add(AddMaster(1, D, "127.0.0.1:1001"))  # Replaces B at the same address.
-        with pytest.raises(Refused, match="has a learner"):
+        with pytest.raises(RequestRefused, match="has a learner"):
             await changes.add(AddMaster(1, MemberId("e" * 32), "127.0.0.1:1005"))
-        with pytest.raises(Refused, match="address of master 2"):
+        with pytest.raises(RequestRefused, match="address of master 2"):
             await changes.add(AddMaster(4, MemberId("e" * 32), "127.0.0.1:1002"))
 
     play(scene)
@@ -148,7 +148,7 @@ def test_promotion_of_lagging_learner_is_retryable() -> None:
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         await changes.add(AddMaster(3, D, "127.0.0.1:1003"))
         driver.behind.add(D)
-        with pytest.raises(Unavailable):
+        with pytest.raises(ClusterUnavailable):
             await changes.promote(D)
         driver.behind.clear()
         assert any(one.member == D and one.votes for one in (await changes.promote(D)).masters)
@@ -160,11 +160,11 @@ def test_changes_wait_until_shipped_data_is_copied() -> None:
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         await changes.add(AddMaster(3, D, "127.0.0.1:1003"))
         driver.copying = {C, D}
-        with pytest.raises(Unavailable, match="still copying"):
+        with pytest.raises(ClusterUnavailable, match="still copying"):
             await changes.promote(D)
         # A learner's copies were never counted on.
         await changes.remove(D)
-        with pytest.raises(Unavailable, match="yet to be copied"):
+        with pytest.raises(ClusterUnavailable, match="yet to be copied"):
             await changes.remove(B)
         await changes.remove(C)
 
@@ -262,7 +262,7 @@ def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.Monk
 
         async def respond(name: str) -> bytes:
             if await statuses.get() != 200:
-                raise Unavailable("broken")
+                raise ClusterUnavailable("broken")
             return msgspec.json.encode(MasterInfo(1, B, "", 11, "follower", 1, 1, 1))
 
         async def query(status: int | None = None) -> tuple[str, int | None]:

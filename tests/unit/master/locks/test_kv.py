@@ -19,7 +19,7 @@ from jobrunner.protocol.locks import (
     Transact,
     TransactionResult,
 )
-from jobrunner.support.errors import Compacted, SessionEnded
+from jobrunner.support.errors import RevisionCompacted, SessionEnded
 from jobrunner.support.ids import ClientId
 from tests.support.masters.lock_fakes import LockHarness
 
@@ -167,7 +167,7 @@ def test_watch_returns_each_change_once_and_reports_compaction(bench: LockHarnes
     a = bench.client()
     for number in range(4):
         transact(bench, a, Put(f"k{number}", b""))
-    with pytest.raises(Compacted) as caught:
+    with pytest.raises(RevisionCompacted) as caught:
         changes(bench, 1)
     assert caught.value.fields["compacted"] == 1
     assert changes(bench, 2) == ([KeyChange(n + 1, f"k{n}", b"") for n in (1, 2, 3)], 5)
@@ -215,7 +215,7 @@ def test_cursor_within_revision_reports_compaction(bench: LockHarness) -> None:
     assert len(page) == 1 and start < 0
     bench.service.limits = type(bench.service.limits)(history_bytes_max=CHANGE_BYTES + 2)
     transact(bench, a, Put("z", b""))
-    with pytest.raises(Compacted):
+    with pytest.raises(RevisionCompacted):
         changes(bench, start)
 
 

@@ -15,7 +15,7 @@ from jobrunner.protocol.locks import (
     Release,
     ReleaseResult,
 )
-from jobrunner.support.errors import Refused, SessionEnded
+from jobrunner.support.errors import RequestRefused, SessionEnded
 from jobrunner.support.ids import ClientId, Token, job_id_from_number
 from tests.support.masters.lock_fakes import LockHarness
 
@@ -60,7 +60,7 @@ def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: LockHarn
     assert isinstance(bench.send(a, Acquire("x", False, True, 0), sequence=ticket), LockGrant)  # The cached response.
     assert "x" not in bench.service.names.locks
     bench.send(a, Release("x", ticket), lowest=3)
-    with pytest.raises(Refused, match="abandoned"):
+    with pytest.raises(RequestRefused, match="abandoned"):
         bench.send(a, Acquire("x", False, True, 0), sequence=ticket, lowest=1)
     assert "x" not in bench.service.names.locks
 
@@ -178,7 +178,7 @@ def test_forced_release_applies_once_and_starts_lock_delay(bench: LockHarness) -
     bench.check()
     assert bench.service.names.tokens(a) == set()
     assert [(f.name, f.owner, f.reason) for f in bench.service.names.forced] == [("x", "a", "stuck")]
-    with pytest.raises(Refused, match="not held under token"):
+    with pytest.raises(RequestRefused, match="not held under token"):
         bench.service.names.force("x", granted.token, "again", 8)
     assert bench.unlock(a, ticket) == ReleaseResult(False)
     bench.end_delay(granted.token)
@@ -201,7 +201,7 @@ def test_output_lock_excludes_both_jobs_and_clients(bench: LockHarness) -> None:
     assert names.reserve("output:/o", JOB) == ""
     assert names.reserve("output:/o", OTHER) == f"job {JOB}"
     assert bench.lock(a, "output:/o", wait=False)[1] == LockConflict(f"job {JOB}")
-    with pytest.raises(Refused, match="kill the job"):
+    with pytest.raises(RequestRefused, match="kill the job"):
         names.force("output:/o", Token(1), "", 0)
     ticket, outcome = bench.lock(a, "output:/o")
     assert outcome == QueuePosition(0)
@@ -216,7 +216,7 @@ def test_output_lock_excludes_both_jobs_and_clients(bench: LockHarness) -> None:
 def test_exceeding_limit_is_rejected_without_side_effects(bench: LockHarness) -> None:
     """A client in a loop must not fill the masters' memory."""
     clients = [bench.client(name) for name in "abcde"]
-    with pytest.raises(Refused, match="5 sessions are open"):
+    with pytest.raises(RequestRefused, match="5 sessions are open"):
         bench.client("f")
     for client in clients[:4]:
         bench.lock(client)
@@ -228,7 +228,7 @@ def test_exceeding_limit_is_rejected_without_side_effects(bench: LockHarness) ->
     for name, delay in (("", 0), ("n" * 1025, 0), ("x", -1), ("x", 10**9)):
         assert isinstance(bench.lock(clients[0], name, delay=delay)[1], OperationRefusal)
     for ttl_ms in (1, 10**9):
-        with pytest.raises(Refused, match="ttl"):
+        with pytest.raises(RequestRefused, match="ttl"):
             bench.service.open("k", "o", ttl_ms)
 
 
@@ -237,7 +237,7 @@ def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) 
     a = bench.client("a")
     for _ in range(8):
         bench.send(a, Release("x", 1))
-    with pytest.raises(Refused, match="8 unacknowledged"):
+    with pytest.raises(RequestRefused, match="8 unacknowledged"):
         bench.lock(a)
     assert not bench.service.names.locks
     assert isinstance(bench.send(a, Acquire("x", False, True, 0), lowest=9), LockGrant)

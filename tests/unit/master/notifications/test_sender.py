@@ -22,7 +22,7 @@ from jobrunner.master.notifications.webhook import BYTES_MAX, webhook_body
 from jobrunner.protocol.client import JobError
 from jobrunner.protocol.status import StageStatus
 from jobrunner.protocol.values import TaskKind
-from jobrunner.support.errors import NotLeader, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, NotLeader
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.settings.structs import SinkSection
 from tests.support.fakes.job_status import STATUS
@@ -188,7 +188,7 @@ def test_hung_sink_does_not_block_others() -> None:
 def test_busy_log_does_not_cause_redelivery() -> None:
     async def scene() -> None:
         world = World()
-        world.log_errors = [Unavailable("too many proposals"), Unavailable("too many proposals")]
+        world.log_errors = [ClusterUnavailable("too many proposals"), ClusterUnavailable("too many proposals")]
         async with sending(world, oncall=SinkSection()):
             world.outbox.add(JOB, "failed", 2_800)
             await world.until(lambda: not world.outbox.pending)

@@ -17,7 +17,7 @@ from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import AttemptFailure
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import JobId, SessionId, job_id_from_number
 from jobrunner.support.spec.plan_values import DataHost
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster
@@ -119,5 +119,5 @@ def test_single_map_runs_on_its_host_and_elsewhere_after_failure() -> None:
 
 def test_job_with_corrupt_locations_is_rejected() -> None:
     """If it were accepted, every tick of every leader would raise."""
-    with pytest.raises(Refused, match="locations"):
+    with pytest.raises(RequestRefused, match="locations"):
         Hosts(1).begin([[]], blob=b"nonsense")

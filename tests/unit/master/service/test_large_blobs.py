@@ -26,7 +26,7 @@ from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.dialer import ClusterSession, open_wire
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.transfer import PATH, BlobId, BlobRequest, download, post
-from jobrunner.support.errors import CorruptData, Denied, Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, CorruptData, Denied, RequestRefused
 from jobrunner.support.ids import Hash, JobId, MemberId, job_id_from_number
 from jobrunner.support.settings.structs import ClusterSection, Settings
 from tests.support.fakes.rpc import CLUSTER, SETTINGS, TOKEN, Recorder, decode, frames_until_closed, run, until
@@ -109,7 +109,7 @@ async def test_upload_needs_majority_and_third_master_catches_up(masters: Master
     await masters.upload()
     assert [path.read_bytes() for path in masters.copies()] == [DATA] * 2
     await masters.servers[0].stop()
-    with pytest.raises(Unavailable):
+    with pytest.raises(ClusterUnavailable):
         await masters.upload()
     masters.submit()
     await masters.sweep(2 * ORPHAN_S)
@@ -203,23 +203,23 @@ def no_space(fd: int) -> None:
 @with_masters
 async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
     address = masters.voters[0].address
-    with pytest.raises(Refused, match="job_data_bytes_max"):
+    with pytest.raises(RequestRefused, match="job_data_bytes_max"):
         await masters.upload(DATA * 2)
-    with pytest.raises(Unavailable, match="does not match its hash"):
+    with pytest.raises(ClusterUnavailable, match="does not match its hash"):
         await post(masters.http, address, BlobRequest("put", BLOB, 5), io.BytesIO(b"other"))
-    with pytest.raises(Refused, match="SHA-256"):
+    with pytest.raises(RequestRefused, match="SHA-256"):
         await post(masters.http, address, BlobRequest("put", BlobId(JOB, Hash("member.json")), 5), io.BytesIO(b"other"))
-    with pytest.raises(Refused):
+    with pytest.raises(RequestRefused):
         await post(masters.http, address, BlobRequest("put", BlobId(JobId(".."), BLOB.hash), 5), io.BytesIO(b"other"))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(transfer, "_SYNC_BYTES", 1)
         patch.setattr(transfer, "sync_data", no_space)
-        with pytest.raises(Refused, match="No space left"):
+        with pytest.raises(RequestRefused, match="No space left"):
             await masters.upload()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10 << 20))
-        with pytest.raises(Refused, match="has 10 MiB free"):
+        with pytest.raises(RequestRefused, match="has 10 MiB free"):
             await masters.upload()
 
     stranger = ClusterSession("wrong")

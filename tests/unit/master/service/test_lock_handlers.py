@@ -36,7 +36,14 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
-from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
+from jobrunner.support.errors import (
+    ClusterUnavailable,
+    JobrunnerError,
+    NotLeader,
+    OutputBusy,
+    RequestRefused,
+    SessionEnded,
+)
 from jobrunner.support.ids import Epoch, Token
 from tests.support.masters.fake_cluster import JOB
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
@@ -117,7 +124,7 @@ def test_leaders_lock_limits_are_replicated(cluster: LockCluster) -> None:
     cluster.open("a")
     cluster.ticks(0.1)
     assert cluster.state.service.limits == LockLimits(sessions_max=1)
-    with pytest.raises(Refused, match="sessions are open"):
+    with pytest.raises(RequestRefused, match="sessions are open"):
         cluster.open("b")
     assert not [p for p in cluster.leader.tick(cluster.state, cluster.now)[0] if p.key == "lock limits"]
 
@@ -183,7 +190,7 @@ def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster
     cluster.leader.tick(cluster.state, cluster.now)
     cluster.now += 0.4
     assert cluster.leader.tick(cluster.state, cluster.now)[0]  # Proposed but not applied.
-    with pytest.raises(Unavailable, match="is expiring"):
+    with pytest.raises(ClusterUnavailable, match="is expiring"):
         run(front.send(KeepAlive(a, [])))
 
 
@@ -265,7 +272,7 @@ def test_rejection_is_returned_and_repeated_on_retry(cluster: LockCluster, front
     a = cluster.open()
     message = OperationRequest(a, 1, 1, Acquire("", False, True, 0))
     for _ in range(2):
-        with pytest.raises(Refused, match="name"):
+        with pytest.raises(RequestRefused, match="name"):
             run(front.send(message))
 
 
@@ -277,11 +284,11 @@ def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, f
     found = run(front.send(ListLocks()))
     (info,) = found.locks
     assert (info.name, info.holders[0].owner, info.holders[0].token, info.waiting) == ("x", "a", held.token, 1)
-    with pytest.raises(Refused, match="reason"):
+    with pytest.raises(RequestRefused, match="reason"):
         run(front.send(ForceRelease("x", held.token, " ")))
     run(front.send(ForceRelease("x", held.token, "stuck")))
     run(front.send(ForceRelease("x", held.token, "stuck")))  # A retry after a lost response.
-    with pytest.raises(Refused, match="not held"):
+    with pytest.raises(RequestRefused, match="not held"):
         run(front.send(ForceRelease("x", held.token, "somebody else")))
     after = run(front.send(ListLocks("x")))
     assert after.forced[0].reason == "stuck" and after.locks[0].holders[0].owner == "b"
@@ -364,7 +371,7 @@ def test_transaction_with_oversized_response_is_rejected_before_applying(front: 
 
     for number, key in enumerate(keys):
         send(number + 1, Put(key, bytes(65_000)))
-    with pytest.raises(Refused, match=r"20 steps take \d+ bytes"):
+    with pytest.raises(RequestRefused, match=r"20 steps take \d+ bytes"):
         send(100, *(Delete(key) for key in keys))
     assert list(front.state.service.keys.items) == keys
     found = send(101, *(Delete(key) for key in keys[:16]))

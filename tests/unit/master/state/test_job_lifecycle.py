@@ -17,7 +17,7 @@ from jobrunner.master.state.job_lifecycle import (
 )
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 
 ALL_PAIRS = [(state, event) for state in JobPhase for event in JobEvent]
 
@@ -32,7 +32,7 @@ def test_every_pair_is_in_exactly_one_category(state: JobPhase, event: JobEvent)
     elif pair in IGNORED:
         assert next_phase(state, event) is state
     elif pair in REFUSED:
-        with pytest.raises(Refused):
+        with pytest.raises(RequestRefused):
             next_phase(state, event)
     else:
         with pytest.raises(ImpossibleEvent):
@@ -76,7 +76,7 @@ def test_final_state_never_changes() -> None:
 def test_committing_job_cannot_be_killed(state: JobPhase) -> None:
     """An abort after CommitJob would race with a publisher that is already renaming."""
     for event in (JobEvent.KILL, JobEvent.FAIL):
-        with pytest.raises(Refused, match="too late"):
+        with pytest.raises(RequestRefused, match="too late"):
             next_phase(state, event)
 
 

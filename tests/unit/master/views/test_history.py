@@ -10,7 +10,7 @@ from jobrunner.protocol.client import GetClusterEvents, GetHistory, HistoryEvent
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import AttemptFailure
-from jobrunner.support.errors import Refused
+from jobrunner.support.errors import RequestRefused
 from jobrunner.support.ids import AttemptId, TaskId
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
@@ -53,7 +53,7 @@ def test_task_history_includes_current_wait_reason(cluster: FakeCluster) -> None
     now = job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now
     assert now == "waiting for all of map: 0 of 2 are done"
     assert "assigned to worker" in job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 0))).now
-    with pytest.raises(Refused, match="no task"):
+    with pytest.raises(RequestRefused, match="no task"):
         job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 9)))
     cluster.run()
     assert job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now == "done"

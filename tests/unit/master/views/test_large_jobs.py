@@ -36,7 +36,7 @@ from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.status import ClusterInfo, fetch_cluster_info
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
-from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, RequestRefused
 from jobrunner.support.ids import Epoch, StageName, TaskId
 from jobrunner.support.settings.structs import ClusterSection, Settings
 from tests.support.masters.invariants import check_state
@@ -144,7 +144,7 @@ def test_no_request_scans_all_tasks(state: MasterState, request_: msgspec.Struct
     requests = RequestDispatcher(cast("Master", LeadingMaster(state)))
     Touches.count = 0
     # The job has no winners to publish yet.
-    with suppress(Unavailable):
+    with suppress(ClusterUnavailable):
         asyncio.run(requests.handle(request_))
 
     # `pack_sizes` makes one pass in C, whose result all workers share.
@@ -226,7 +226,7 @@ def test_attempt_pages_have_no_gaps_or_duplicates() -> None:
     assert len(found) == len(set(found)) == 3_000 + 1_500
     few = all_attempts(state, GetAttempts(LARGE_JOB, limit=100))
     assert [info.attempt for info in few] == found
-    with pytest.raises(Refused, match="must be the value of `next`"):
+    with pytest.raises(RequestRefused, match="must be the value of `next`"):
         attempt_list(state, GetAttempts(LARGE_JOB, after="nowhere/x"), bytes_max=1_000)
 
 
@@ -253,7 +253,7 @@ def test_columns_include_duration_and_worker_of_each_task(state: MasterState) ->
     assert len(first.columns.worker) == 2 * COLUMN_ROWS_MAX
     assert len(msgspec.msgpack.encode(first)) < FRAME_BYTES_MAX
     assert task_columns(state, GetColumns(LARGE_JOB, MAPS, 10 * TASKS)).columns.state == b""
-    with pytest.raises(Refused, match="its stages are map, reduce"):
+    with pytest.raises(RequestRefused, match="its stages are map, reduce"):
         task_columns(state, GetColumns(LARGE_JOB, StageName("x")))
 
 

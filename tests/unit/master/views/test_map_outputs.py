@@ -18,7 +18,7 @@ from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.map_outputs import MapOutputsReader, pack_column
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, OutputPlace
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.ids import SessionId, Token
 from jobrunner.worker.daemon.artifact_cache import update_locations
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, apply, large_state
@@ -166,7 +166,7 @@ class FakeMaster:
     async def call(self, request: GetMapOutputs, timeout_s: float = 0) -> MapOutputsPart:
         assert request.stale == (self._follower is None)
         if self.parts == self._parts_max:
-            raise Unavailable("down")
+            raise ClusterUnavailable("down")
         self.parts += 1
         return self._cache.part(self._state, request)
 

@@ -17,7 +17,7 @@ from jobrunner.protocol.rpc.channel import (
     RequestTimeouts,
     remote_error,
 )
-from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, NotLeader, OutputBusy, SpecError
 
 FRAME = 65_536
 
@@ -89,7 +89,7 @@ def test_reserved_failure_fields_are_ignored() -> None:
 
 def test_unknown_error_class_becomes_unavailable() -> None:
     """A newer peer may raise errors that this version does not know, and retrying is the safe default."""
-    assert type(remote_error(Failure(1, "FromTheFuture", "text", {}))) is Unavailable
+    assert type(remote_error(Failure(1, "FromTheFuture", "text", {}))) is ClusterUnavailable
 
 
 def test_burst_is_coalesced_into_one_frame() -> None:
@@ -141,7 +141,7 @@ def test_full_queue_rejects_new_messages_and_keeps_queued_ones() -> None:
     while here.push(Word("", bytes(1000))):
         sent += 1
     assert 5 < sent < 10 and here.queue_bytes <= 10_000
-    with pytest.raises(Unavailable, match="bytes are queued"):
+    with pytest.raises(ClusterUnavailable, match="bytes are queued"):
         here.call(Word("", bytes(1000)), now=0, timeout_s=1)
     assert len(carry(here, channel())) == sent
     assert here.push(Word("again")) and here.close() == {}
@@ -158,7 +158,7 @@ def test_calls_over_limit_are_rejected_locally() -> None:
     here = channel(calls_max=3)
     for _ in range(3):
         here.call(Word("x"), now=0, timeout_s=1)
-    with pytest.raises(Unavailable, match="3 calls"):
+    with pytest.raises(ClusterUnavailable, match="3 calls"):
         here.call(Word("x"), now=0, timeout_s=1)
 
 
@@ -169,7 +169,7 @@ def test_requests_over_limit_fail_as_unavailable_without_dispatch() -> None:
     requests = carry(here, there)
     assert [each.id for each in requests] == calls[:3]
     refused = carry(there, here)
-    assert [(each.id, each.kind) for each in refused] == [(call, "Unavailable") for call in calls[3:]]
+    assert [(each.id, each.kind) for each in refused] == [(call, "ClusterUnavailable") for call in calls[3:]]
     there.reply_to(calls[0], Word("done"))
     here.call(Word("x"), now=0, timeout_s=1)
     assert len(carry(here, there)) == 1
@@ -297,7 +297,7 @@ def test_every_call_completes_exactly_once(steps: list[tuple[str, int]]) -> None
         if what == "call":
             try:
                 open_.add(here.call(Word("x", bytes(number * 20)), now=now, timeout_s=1 + number))
-            except Unavailable:
+            except ClusterUnavailable:
                 pass
         elif what == "push":
             here.push(Word("p", bytes(number * 20)))
@@ -309,7 +309,7 @@ def test_every_call_completes_exactly_once(steps: list[tuple[str, int]]) -> None
             ended += [each.id for each in carry(there, here, now)]
         elif what in ("answer", "fail") and served:
             request = served.pop(number % len(served))
-            there.reply_to(request, Word("r")) if what == "answer" else there.fail(request, Unavailable("no"))
+            there.reply_to(request, Word("r")) if what == "answer" else there.fail(request, ClusterUnavailable("no"))
         elif what == "forget" and open_ - set(ended):
             ended.append(call := min(open_ - set(ended)))
             here.forget(call)

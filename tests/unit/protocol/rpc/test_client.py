@@ -12,7 +12,7 @@ import pytest
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.server import RpcServer
-from jobrunner.support.errors import Denied, NotLeader, Refused, SpecError, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, Denied, NotLeader, OutcomeUnknown, RequestRefused, SpecError
 from tests.support.fakes.rpc import (
     CLUSTER,
     MEMBER,
@@ -53,11 +53,11 @@ class FakeMaster(Recorder):
             named = self.group.leader if self.believes is None else self.believes
             raise NotLeader("not me", leader=self.group.masters[named].address if named >= 0 else "")
         if message.text == "not yet" and self.asked.count("not yet") < 3:
-            raise Unavailable("maps are missing")
+            raise ClusterUnavailable("maps are missing")
         if message.text == "in doubt" and self.asked.count("in doubt") < 2:
-            raise Unknown("leadership lost while it was proposed")
+            raise OutcomeUnknown("leadership lost while it was proposed")
         if message.text == "refuse":
-            raise Refused("a rule says no")
+            raise RequestRefused("a rule says no")
         if message.text == "wait":
             await self.gate.wait()
         return EchoResponse(f"{message.text} by {self.number}")
@@ -370,7 +370,7 @@ def test_unavailable_and_unknown_are_retried() -> None:
             masters.leader = 0
             assert await text(asking, "not yet") == "not yet by 0"
             assert await text(asking, "in doubt") == "in doubt by 0"
-            assert type(await outcome(text(asking, "in doubt", deadline_s=0))) is Unavailable
+            assert type(await outcome(text(asking, "in doubt", deadline_s=0))) is ClusterUnavailable
 
     run(main)
 
@@ -380,7 +380,7 @@ def test_refusals_and_oversized_messages_are_not_retried() -> None:
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
             masters.leader = 0
-            assert type(await outcome(text(asking, "refuse"))) is Refused
+            assert type(await outcome(text(asking, "refuse"))) is RequestRefused
             assert type(await outcome(asking.call(EchoRequest("x", bytes(100_000))))) is SpecError
             assert masters.masters[0].asked.count("refuse") == 1
 
@@ -396,14 +396,14 @@ def test_slow_handshake_is_reported_as_unreachable() -> None:
             address = f"127.0.0.1:{silent.getsockname()[1]}"
             async with client([address]) as asking:
                 error = await outcome(text(asking, "x", deadline_s=0.05))
-        assert type(error) is Unavailable and f"no master of {address} could be reached for 0.05 s" in str(error)
+        assert type(error) is ClusterUnavailable and f"no master of {address} could be reached for 0.05 s" in str(error)
 
     run(main)
 
 
 @pytest.mark.long
 def test_unreachable_error_lists_addresses() -> None:
-    """A call that was sent to an unresponsive leader fails with Unknown rather than Unavailable."""
+    """A call that was sent to an unresponsive leader fails with OutcomeUnknown rather than ClusterUnavailable."""
 
     async def main() -> None:
         async with group() as masters:
@@ -412,14 +412,14 @@ def test_unreachable_error_lists_addresses() -> None:
                 await master.stop()
             async with client(addresses) as asking:
                 error = await outcome(text(asking, "x", deadline_s=0.1))
-                assert type(error) is Unavailable
+                assert type(error) is ClusterUnavailable
                 assert f"no master of {', '.join(addresses)} could be reached for 0.1 s" in str(error)
                 await masters.masters[0].start()
                 masters.lead(0, epoch=1)
                 masters.masters[0].mute = True
                 await until(lambda: asking.connected)
                 error = await outcome(text(asking, "x", deadline_s=1, timeout_s=0.05))
-                assert type(error) is Unknown and "may or may not" in str(error)
+                assert type(error) is OutcomeUnknown and "may or may not" in str(error)
 
     run(main)
 
@@ -432,7 +432,7 @@ def test_missing_leader_is_unavailable_not_unknown() -> None:
         async with group() as masters, client(masters.addresses) as asking:
             await until(lambda: len(asking.connected) == 3)
             error = await outcome(text(asking, "x", deadline_s=1))
-            assert type(error) is Unavailable and "responded as leader" in str(error)
+            assert type(error) is ClusterUnavailable and "responded as leader" in str(error)
 
     run(main)
 
@@ -469,7 +469,7 @@ def test_fetch_falls_back_to_master_that_has_blob() -> None:
             await until(lambda: len(asking.connected) == 3)
             for number in range(3):
                 assert await asking.fetch(f"/blobs/h{number}", bytes_max=100) == f"of {number}".encode()
-            assert type(await outcome(asking.fetch("/blobs/none", bytes_max=100))) is Refused
+            assert type(await outcome(asking.fetch("/blobs/none", bytes_max=100))) is RequestRefused
 
     run(main)
 
@@ -483,7 +483,7 @@ def test_close_fails_pending_calls() -> None:
             call = asyncio.ensure_future(outcome(text(asking, "wait")))
             await until(lambda: masters.masters[0].asked)
             await asking.close()
-            assert isinstance(await call, Unavailable)
-            assert isinstance(await outcome(text(asking, "x")), Unavailable)
+            assert isinstance(await call, ClusterUnavailable)
+            assert isinstance(await outcome(text(asking, "x")), ClusterUnavailable)
 
     run(main)

@@ -11,7 +11,7 @@ import pytest
 from jobrunner.protocol.rpc.channel import PROTOCOL, Hello
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.errors import NotLeader, Refused, SpecError, Unavailable, Unknown
+from jobrunner.support.errors import ClusterUnavailable, NotLeader, OutcomeUnknown, RequestRefused, SpecError
 from tests.support.fakes.rpc import (
     CLUSTER,
     SETTINGS,
@@ -82,7 +82,7 @@ def test_timed_out_call_is_unknown_and_cancelled_on_server() -> None:
         async with serving(handler) as server:
             connection = await dial(server.address)
             error = await outcome(connection.call(EchoRequest("wait"), 0.05))
-            assert type(error) is Unknown and "in time" in str(error)
+            assert type(error) is OutcomeUnknown and "in time" in str(error)
             await until(lambda: handler.cancelled == ["wait"])
             assert (await connection.call(EchoRequest("next"), 5)).text == "NEXT"  # type: ignore[attr-defined]
             await connection.close()
@@ -104,10 +104,10 @@ def test_disconnect_makes_sent_calls_unknown_and_others_unavailable() -> None:
             # The small call is sent; the large one waits for the writer.
             await asyncio.sleep(0)
             connection.abort()
-            assert type(await sent) is Unknown
-            assert type(await queued) is Unavailable
-            assert type(await unsent) is Unknown
-            assert type(await outcome(connection.call(EchoRequest("late"), 10))) is Unavailable
+            assert type(await sent) is OutcomeUnknown
+            assert type(await queued) is ClusterUnavailable
+            assert type(await unsent) is OutcomeUnknown
+            assert type(await outcome(connection.call(EchoRequest("late"), 10))) is ClusterUnavailable
             assert not connection.push(EchoRequest("late"))
             await until(lambda: handler.cancelled == ["wait"] and handler.closed == handler.opened)
             assert "late" not in handler.asked
@@ -116,7 +116,7 @@ def test_disconnect_makes_sent_calls_unknown_and_others_unavailable() -> None:
 
 
 def test_handler_errors_propagate_to_caller() -> None:
-    """A bug in a handler is logged and fails that one request with Unavailable. The connection stays open."""
+    """A bug in a handler is logged and fails that one request with ClusterUnavailable. The connection stays open."""
 
     async def main() -> None:
         class Refusing(Recorder):
@@ -130,7 +130,7 @@ def test_handler_errors_propagate_to_caller() -> None:
             error = await outcome(connection.call(EchoRequest("who leads?"), 5))
             assert type(error) is NotLeader and error.leader == "127.0.0.1:9"
             error = await outcome(connection.call(EchoRequest("bug"), 5))
-            assert type(error) is Unavailable and "ZeroDivision" not in str(error)
+            assert type(error) is ClusterUnavailable and "ZeroDivision" not in str(error)
             error = await outcome(connection.call(EchoRequest("large"), 5))
             assert type(error) is SpecError and "does not fit a frame" in str(error)
             assert (await connection.call(EchoRequest("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
@@ -182,7 +182,7 @@ def test_only_calls_over_limit_are_rejected() -> None:
             connection._channel.calls_max = 200
             calls = [asyncio.ensure_future(connection.call(EchoRequest("wait"), 10)) for _ in range(100)]
             await until(lambda: len(handler.asked) == 64 and sum(call.done() for call in calls) == 36)
-            assert all(type(call.exception()) is Unavailable for call in calls if call.done())
+            assert all(type(call.exception()) is ClusterUnavailable for call in calls if call.done())
             handler.gate.set()
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert sum(isinstance(each, EchoResponse) for each in results) == 64
@@ -343,7 +343,7 @@ def test_backpressure_keeps_message_order(loop: str) -> None:
 
 
 def test_close_flushes_queued_messages() -> None:
-    """Otherwise a stopping server would lose its last replies, and their calls would fail with Unknown."""
+    """Otherwise a stopping server would lose its last replies, and their calls would fail with OutcomeUnknown."""
 
     async def main() -> None:
         handler = Recorder()
@@ -385,7 +385,7 @@ def test_rejected_push_closes_connection(caplog: pytest.LogCaptureFixture) -> No
     async def main() -> None:
         class Strict(Recorder):
             def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
-                raise Refused("not a word of ours")
+                raise RequestRefused("not a word of ours")
 
         async with serving(Strict()) as server:
             connection = await dial(server.address)
@@ -412,7 +412,7 @@ def test_outgoing_connection_rejects_requests() -> None:
 
 
 def test_undecodable_reply_closes_connection() -> None:
-    """The call fails with Unknown."""
+    """The call fails with OutcomeUnknown."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -421,7 +421,7 @@ def test_undecodable_reply_closes_connection() -> None:
                 return msgspec.msgpack.decode(body, type=EchoRequest)
 
             connection = await dial(server.address, decode=strict)
-            assert type(await outcome(connection.call(EchoRequest("x"), 5))) is Unknown
+            assert type(await outcome(connection.call(EchoRequest("x"), 5))) is OutcomeUnknown
             assert connection.closed.is_set()
 
     run(main)
@@ -438,7 +438,7 @@ def test_request_from_newer_client_gets_version_error() -> None:
         async with serving(Recorder()) as server:
             connection = await dial(server.address)
             error = await outcome(connection.call(NewEchoRequest("x", 1), 5))
-            assert isinstance(error, Refused)
+            assert isinstance(error, RequestRefused)
             assert "invented_later" in str(error) and "another version" in str(error)
             assert (await connection.call(EchoRequest("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
             await connection.close()

@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 
 from jobrunner.protocol.rpc.connection import Connection, Respond
-from jobrunner.support.errors import NotLeader, SpecError, Unknown
+from jobrunner.support.errors import NotLeader, OutcomeUnknown, SpecError
 from tests.support.fakes.rpc import EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving, until
 
 
@@ -99,14 +99,14 @@ def test_responses_to_disconnected_or_expired_callers_are_dropped() -> None:
         taker = Taker()
         async with serving(Recorder(), fast_path=taker.begin) as server:
             connection = await dial(server.address)
-            assert isinstance(await outcome(connection.call(EchoRequest("later"), 0.05)), Unknown)
+            assert isinstance(await outcome(connection.call(EchoRequest("later"), 0.05)), OutcomeUnknown)
             await until(lambda: len(taker.taken) == 1)
             await until(lambda: not next(iter(server.connections))._channel._requests.by_id)
             taker.answer_all()
             gone = asyncio.ensure_future(outcome(connection.call(EchoRequest("later"), 10)))
             await until(lambda: len(taker.taken) == 1)
             connection.abort()
-            assert isinstance(await gone, Unknown)
+            assert isinstance(await gone, OutcomeUnknown)
             await until(lambda: not server.connections)
             taker.answer_all()
 

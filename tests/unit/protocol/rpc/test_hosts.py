@@ -9,7 +9,7 @@ import pytest
 
 from jobrunner.protocol.rpc import hosts
 from jobrunner.protocol.rpc.address import split_address
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import ClusterUnavailable
 from tests.support.fakes.rpc import Recorder, dial, outcome, run, serving
 
 
@@ -51,7 +51,7 @@ def test_retries_share_one_slow_lookup(names: NameServer, loop: str) -> None:
         async with serving(Recorder()) as server:
             names.answers.clear()
             for _ in range(3):
-                assert isinstance(await outcome(dial(by_name(server.address), timeout_s=0.01)), Unavailable)
+                assert isinstance(await outcome(dial(by_name(server.address), timeout_s=0.01)), ClusterUnavailable)
             names.answers.set()
             await (await dial(by_name(server.address))).close()
             assert names.lookups == 1

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from jobrunner.cluster.certificates import make_certificates
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import RealFileSystem
 from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, Recorder, dial, run, serving, until
@@ -131,7 +131,7 @@ def test_client_limit_reserves_descriptors_for_masters_and_workers(loop: str) ->
     async def main() -> None:
         async with serving(Recorder()) as server:
             clients = [await dial(server.address) for _ in range(most)]
-            with pytest.raises(Unavailable):
+            with pytest.raises(ClusterUnavailable):
                 await dial(server.address)
             worker = await dial(server.address, role="worker", identity="b" * 32)
             await clients.pop().close()

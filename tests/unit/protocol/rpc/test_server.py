@@ -17,7 +17,7 @@ from jobrunner.protocol.rpc.channel import PROTOCOL, Hello, OpeningFrame, Push, 
 from jobrunner.protocol.rpc.connection import RejectingHandler
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch, open_wire
 from jobrunner.protocol.rpc.server import RpcServer, bind
-from jobrunner.support.errors import Denied, Refused, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, Denied, RequestRefused, SpecError
 from tests.support.fakes.rpc import (
     CLUSTER,
     MEMBER,
@@ -216,7 +216,7 @@ def test_invalid_handshake_is_rejected_with_reason(changes: dict[str, Any], reas
 
 
 def test_wrong_cluster_identity_or_host_name_raises_denied() -> None:
-    """A daemon exits on Denied, but would retry Unavailable forever."""
+    """A daemon exits on Denied, but would retry ClusterUnavailable forever."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -224,7 +224,7 @@ def test_wrong_cluster_identity_or_host_name_raises_denied() -> None:
                 assert isinstance(await outcome(dial(server.address, **options)), Denied)
             error = await outcome(dial(server.address.replace("127.0.0.1", "127.1")))
             assert isinstance(error, Denied) and "host name" in str(error)
-        assert isinstance(await outcome(dial(server.address)), Unavailable)
+        assert isinstance(await outcome(dial(server.address)), ClusterUnavailable)
 
     run(main)
 
@@ -318,7 +318,7 @@ def test_fetch_distinguishes_refusals_from_transient_errors() -> None:
             if name == "missing":
                 return None
             if name == "broken":
-                raise Unavailable("no leader")
+                raise ClusterUnavailable("no leader")
             if name == "slow":
                 await asyncio.sleep(20)
             return b"x" * 100_000
@@ -328,14 +328,14 @@ def test_fetch_distinguishes_refusals_from_transient_errors() -> None:
         address = await server.start()
         session, stranger = ClusterSession(TOKEN), ClusterSession("wrong")
         assert await fetch(session, address, "/blobs/x", bytes_max=100_000, timeout_s=60) == b"x" * 100_000
-        for name, kind in (("missing", Refused), ("broken", Unavailable)):
+        for name, kind in (("missing", RequestRefused), ("broken", ClusterUnavailable)):
             error = await outcome(fetch(session, address, f"/blobs/{name}", bytes_max=10, timeout_s=60))
             assert type(error) is kind
         assert "larger" in str(await outcome(fetch(session, address, "/blobs/x", bytes_max=99_999, timeout_s=60)))
         assert "longer" in str(await outcome(fetch(session, address, "/blobs/slow", bytes_max=9, timeout_s=0.05)))
         assert isinstance(await outcome(fetch(stranger, address, "/blobs/x", bytes_max=9, timeout_s=60)), Denied)
         await server.stop()
-        assert type(await outcome(fetch(session, address, "/blobs/x", bytes_max=9, timeout_s=60))) is Unavailable
+        assert type(await outcome(fetch(session, address, "/blobs/x", bytes_max=9, timeout_s=60))) is ClusterUnavailable
         await session.close()
         await stranger.close()
 
@@ -400,7 +400,7 @@ def test_server_without_requests_refuses_a_call() -> None:
     async def main() -> None:
         async with serving(RejectingHandler()) as server:
             connection = await dial(server.address)
-            with pytest.raises(Refused, match="does not accept requests"):
+            with pytest.raises(RequestRefused, match="does not accept requests"):
                 await connection.call(EchoRequest("hello"), 60)
             await connection.close()
 

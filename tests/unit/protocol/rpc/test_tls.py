@@ -12,7 +12,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.tls import Certificates, certificates_of
-from jobrunner.support.errors import Denied, SpecError, Unavailable
+from jobrunner.support.errors import ClusterUnavailable, Denied, SpecError
 from jobrunner.support.settings.structs import ClusterSection, Settings
 from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
 
@@ -35,7 +35,7 @@ def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> No
             session = ClusterSession(TOKEN, certificates_of(settings.cluster))
             assert (
                 type(await outcome(fetch(session, server.address, "/none", bytes_max=9, timeout_s=60)))
-                is not Unavailable
+                is not ClusterUnavailable
             )
             async with session.client.get(session.url(server.address, "/none")) as response:
                 assert response.status == 404
@@ -54,9 +54,11 @@ def test_foreign_or_missing_certificate_is_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         async with serving(Recorder(), settings=ours) as server:
             for settings in (theirs, SETTINGS):
-                assert isinstance(await outcome(dial(server.address, settings=settings, timeout_s=2)), Unavailable)
+                assert isinstance(
+                    await outcome(dial(server.address, settings=settings, timeout_s=2)), ClusterUnavailable
+                )
         async with serving(Recorder()) as plain:
-            assert isinstance(await outcome(dial(plain.address, settings=ours, timeout_s=2)), Unavailable)
+            assert isinstance(await outcome(dial(plain.address, settings=ours, timeout_s=2)), ClusterUnavailable)
 
     run(main)
 
@@ -114,7 +116,7 @@ def test_token_does_not_leave_the_machine_without_tls(monkeypatch: pytest.Monkey
 def test_user_without_the_ca_is_told_where_it_belongs(tmp_path: Path) -> None:
     async def main() -> None:
         async with serving(Recorder(), settings=settings_with(make_certificates(tmp_path))) as server:
-            with pytest.raises(Unavailable, match=r"ca\.pem"):
+            with pytest.raises(ClusterUnavailable, match=r"ca\.pem"):
                 await fetch(ClusterSession("jr_view_ann_0_0_0"), server.address, "/none", bytes_max=9, timeout_s=60)
 
     run(main)

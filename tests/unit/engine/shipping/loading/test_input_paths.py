@@ -5,7 +5,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from jobrunner import Fatal
+from jobrunner import NonRetryableError
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.engine.shipping.loading.input_paths import refuse_package_paths
 
@@ -30,7 +30,7 @@ def redirected(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_path_is_refused(records) -> None:
-    with pytest.raises(Fatal, match="/project/pets"):
+    with pytest.raises(NonRetryableError, match="/project/pets"):
         refuse_package_paths(records)
 
 

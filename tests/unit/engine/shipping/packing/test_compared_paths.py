@@ -6,7 +6,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in
-from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 
 PETS = Path("/project/pets")
 CAT = "/project/pets/cat.png"
@@ -42,4 +42,4 @@ def other_than(skipped: str):
     ],
 )
 def test_comparing_differs_from_opening(function, compares: bool) -> None:
-    assert compares_paths_in(JobSnapshot(function, None), [str(PETS)]) == compares
+    assert compares_paths_in(CapturedGlobals(function, None), [str(PETS)]) == compares

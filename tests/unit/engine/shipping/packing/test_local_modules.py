@@ -16,7 +16,7 @@ from jobrunner.engine.shipping.bundle import Bundle, open_code
 from jobrunner.engine.shipping.loading.importing import install_bundle_importer
 from jobrunner.engine.shipping.packing import local_modules, package_files
 from jobrunner.engine.shipping.packing.pickling import pack_job
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import NonRetryableError, SpecError
 
 
 @pytest.fixture(autouse=True)
@@ -252,7 +252,7 @@ def test_versions_are_recorded_and_compared(monkeypatch: pytest.MonkeyPatch) -> 
     job_code._check_versions(replace(bundle, versions={"numpy": "0.1"}))
     job_code._check_versions(replace(bundle, versions={"taxes": "4"}, check_versions=False))
     assert len(warnings) == 2
-    with pytest.raises(Fatal, match=r"taxes 4, .* 3"):
+    with pytest.raises(NonRetryableError, match=r"taxes 4, .* 3"):
         job_code._check_versions(replace(bundle, versions={"taxes": "4"}))
 
 

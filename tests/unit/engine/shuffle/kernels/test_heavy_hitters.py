@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner import Distinct, First, Max, Mean, Sum, TopK
+from jobrunner import CountDistinct, First, Max, Mean, Sum, TopK
 from jobrunner.engine.shuffle.files.blocks import BlockReader
 from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import BytesRun
@@ -76,7 +76,7 @@ def test_reported_partition_weights_are_bounded() -> None:
 
 VALUES: dict[Any, Any] = {
     Sum(): lambda n: n % 11, Max(): lambda n: n * 7 % 31, First(): lambda n: n, Mean(): lambda n: n % 13,
-    TopK(3): lambda n: n * 5 % 23, Distinct(): lambda n: n % 17,
+    TopK(3): lambda n: n * 5 % 23, CountDistinct(): lambda n: n % 17,
 }  # fmt: skip
 
 

@@ -158,7 +158,7 @@ class _Turn(msgspec.Struct):
     returned_at: float = math.inf
 
 
-class SlotLeases:
+class SlotSharing:
     """Starts and ends the periods in which slots are given back, and tracks how many each worker may keep."""
 
     def __init__(self) -> None:
