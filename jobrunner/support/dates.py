@@ -3,10 +3,11 @@
 import datetime
 from typing import TypeVar
 
-_Date = TypeVar("_Date", bound=datetime.date)
+_Temporal = TypeVar("_Temporal", bound="datetime.date | datetime.time")
 
 
-def _standard_base(cls: type[_Date]) -> type[_Date]:
+def standard_base(cls: type[_Temporal]) -> type[_Temporal]:
+    """Return the class of the module `datetime` that `cls` is or extends."""
     return next(base for base in cls.__mro__ if base.__module__ == "datetime")
 
 
@@ -16,5 +17,5 @@ class Standard:
     freezegun replaces these names with subclasses in every module, but it leaves the attributes of classes alone.
     """
 
-    date = _standard_base(datetime.date)
-    datetime = _standard_base(datetime.datetime)
+    date = standard_base(datetime.date)
+    datetime = standard_base(datetime.datetime)

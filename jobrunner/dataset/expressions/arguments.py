@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeGuard, TypeVar, get_args
 from uuid import UUID
 
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
-from jobrunner.support.dates import Standard
+from jobrunner.support.dates import Standard, standard_base
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.expression_advice import POLARS_STANDS_ALONE, polars_advice
@@ -116,7 +116,7 @@ def literal_value(value: Any) -> object:
 
 def _without_subclass(value: date | time) -> object:
     """Convert an instance of a subclass, such as those of pandas, Pendulum and freezegun, to the standard class."""
-    standard: Any = next(cls for cls in type(value).__mro__ if cls.__module__ == "datetime")
+    standard: Any = standard_base(type(value))
     fields = {name: getattr(value, name) for name in _TEMPORAL_FIELDS if hasattr(standard, name)}
     return standard(**fields)
 
