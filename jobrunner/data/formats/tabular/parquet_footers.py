@@ -94,7 +94,7 @@ class Footer:
     def memory_bytes(self, groups: Sequence[int], names: Collection[str]) -> int:
         """Return a conservative estimate of the in-memory size of these columns in these row groups."""
         leaves = self.leaves(names)
-        return sum(memory_bytes(self.groups[number], leaves) for number in groups)
+        return memory_bytes(self.groups[number].column(leaf) for number in groups for leaf in leaves)
 
     def stored_share(self, names: Collection[str]) -> float:
         """Estimate the fraction of the file's bytes that these columns occupy, from its first row group."""

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from typing import BinaryIO
 
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, np, pa, pc, pq
 from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
+from jobrunner.data.storage.filesystem import read_exactly
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, remote_file_of
 
 TRAILER_BYTES = 8  # The footer's length and the magic number.
 TAIL_BYTES_MIN = 1 << 16
 _TAIL_BYTES_MAX = 1 << 20
+
+# A smaller footer is parsed quickly, and a larger one would keep too much memory after its task.
+_CACHED_FOOTER_BYTES_MIN = 1 << 18
+_CACHED_FOOTER_BYTES_MAX = 1 << 23
 
 # The largest stored size at which a row group is loaded whole.
 _LOADED_BYTES_MAX = WINDOW_BYTES
@@ -54,8 +61,11 @@ def open_parquet(
 
     `encoded` lists the indices of the leaf columns to read as dictionaries.
     """
-    if metadata is None and (remote := remote_file_of(stream)):
-        remote.cache_tail(tail_bytes(remote.size))
+    if metadata is None:
+        if remote := remote_file_of(stream):
+            remote.cache_tail(tail_bytes(remote.size))
+        metadata = _large_footer(stream)
+
     return pq.ParquetFile(
         stream,
         metadata=metadata,
@@ -66,6 +76,24 @@ def open_parquet(
         coerce_int96_timestamp_unit="us",
         page_checksum_verification=True,
     )
+
+
+def _large_footer(stream: BinaryIO) -> pq.FileMetaData | None:
+    """Return a file's footer if it is worth caching, because every split of the file needs all of it."""
+    file_bytes = stream.seek(0, os.SEEK_END)
+    stream.seek(max(0, file_bytes - TRAILER_BYTES))
+    trailer = read_exactly(stream, min(file_bytes, TRAILER_BYTES))
+
+    footer_bytes = int.from_bytes(trailer[:4], "little") + TRAILER_BYTES
+    if not _CACHED_FOOTER_BYTES_MIN <= footer_bytes <= min(file_bytes, _CACHED_FOOTER_BYTES_MAX):
+        return None
+    stream.seek(file_bytes - footer_bytes)
+    return _parse_footer(read_exactly(stream, footer_bytes))
+
+
+@lru_cache(maxsize=1)
+def _parse_footer(footer: bytes) -> pq.FileMetaData:
+    return pq.read_metadata(pa.BufferReader(footer))
 
 
 class RowGroupReader:
@@ -135,19 +163,20 @@ class RowGroupReader:
         """Yield a row group in batches of `rows` rows, or fewer if they are wide."""
         source = self._source
         group = source.metadata.row_group(number)
-        dictionary_leaves = [leaf for leaf in self._text_fields if _has_few_values(group.column(leaf))]
+        chunks = {leaf: group.column(leaf) for leaf in self.leaves}
+        dictionary_leaves = [leaf for leaf in self._text_fields if _has_few_values(chunks[leaf])]
         buffer_bytes = 0
-        if sum(group.column(leaf).total_compressed_size for leaf in self.leaves) > _LOADED_BYTES_MAX:
+        if sum(chunk.total_compressed_size for chunk in chunks.values()) > _LOADED_BYTES_MAX:
             buffer_bytes = _LOADED_BYTES_MAX // len(self.leaves)
         if buffer_bytes or dictionary_leaves:
             source = open_parquet(self._stream, source.metadata, buffer_bytes=buffer_bytes, encoded=dictionary_leaves)
 
-        other_chunks = [group.column(leaf) for leaf in self.leaves if leaf not in dictionary_leaves]
+        other_chunks = [chunk for leaf, chunk in chunks.items() if leaf not in dictionary_leaves]
         needs_probe = self._probed_row_bytes is None and group.num_rows > _SMALL_GROUP_ROWS
         if any(map(_is_text_dictionary if needs_probe else _may_repeat_long_values, other_chunks)):
             self._probed_row_bytes = self._probe_row_bytes(number)
 
-        size = max(memory_bytes(group, self.leaves), (self._probed_row_bytes or 0) * group.num_rows)
+        size = max(memory_bytes(chunks.values()), (self._probed_row_bytes or 0) * group.num_rows)
         batch_count = 1 + size // _BATCH_BYTES_MAX
         rows_max = -(-group.num_rows // batch_count)
         batch_rows = max(1, min(_ENCODED_BATCH_ROWS if dictionary_leaves else rows, rows_max))
@@ -220,10 +249,10 @@ def _span_of(chunk: pq.ColumnChunkMetaData, file_bytes: int) -> Span:
     return start, min(start + chunk.total_compressed_size, file_bytes)
 
 
-def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
-    """Estimate the in-memory size of these leaf columns of a row group, erring on the high side."""
+def memory_bytes(chunks: Iterable[pq.ColumnChunkMetaData]) -> int:
+    """Estimate the in-memory size of column chunks, erring on the high side."""
     total = 0
-    for chunk in map(group.column, leaves):
+    for chunk in chunks:
         if chunk.physical_type in _VALUE_BYTES:
             total += chunk.num_values * _value_bytes(chunk)
             continue
