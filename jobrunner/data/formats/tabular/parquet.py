@@ -46,6 +46,7 @@ from jobrunner.support.spec.plan_values import InputFile, RecordShares
 Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
 
 _FILE_BYTES_MIN = 1 << 16
+_WRITE_BUFFER_BYTES = 1 << 16
 _SAMPLE_ROWS = 4_096
 
 # A column gets no dictionary if a larger fraction of its sample is distinct.
@@ -101,7 +102,12 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         return ParquetRowWriter(stream, schema, self.compression)
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        # One field of each type is enough, which matters for a wide table.
+        first_fields: dict[str, pa.Field] = {}
         for field in schema:
+            first_fields.setdefault(str(field.type), field)
+
+        for field in first_fields.values():
             ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()  # Raises if Parquet cannot store the type.
         return schema
 
@@ -178,7 +184,8 @@ class ParquetRowWriter(RowWriter):
         if self._has_empty_structs:
             fields = [field.with_type(_null_empty_structs(pa.nulls(0, field.type)).type) for field in schema]
             schema = pa.schema(fields, schema.metadata)
-        self._stream = stream
+        # The writer makes four calls for each column of a row group.
+        self._stream = pa.BufferedOutputStream(pa.PythonFile(stream, mode="w"), _WRITE_BUFFER_BYTES)
         self._schema = schema
         self._compression = compression
         self._statistics: list[str] | bool = True  # The paths of the columns that get statistics, or True for all.
@@ -188,9 +195,11 @@ class ParquetRowWriter(RowWriter):
         if self._has_empty_structs:
             batch = pa.RecordBatch.from_arrays(list(map(_null_empty_structs, batch.columns)), names=batch.schema.names)
         self._ensure_writer(batch).write_batch(batch)
+        self._stream.flush()
 
     def close(self) -> None:
         self._ensure_writer().close()
+        self._stream.detach()
 
     def _ensure_writer(self, first_batch: pa.RecordBatch | None = None) -> pq.ParquetWriter:
         if self._writer is not None:
@@ -335,10 +344,11 @@ class ParquetReader(ColumnarReader):
         calendar = ParquetCalendar(source)
         counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
         rows_before = [0, *accumulate(counts)]
+        int96_paths = [] if self._drops_nanoseconds else _int96_paths(source, groups.leaves)
         for number in group_numbers:
             self._offset = first_byte(source.metadata.row_group(number))
             self._rows_before = rows_before[number]
-            self._check_int96(self._stream, source, number, groups.leaves)
+            self._check_int96(self._stream, source, number, int96_paths)
             try:
                 restored = map(types.restore, map(calendar.restore, groups.read(number, rows)))
                 yield from self._slice_to_row_range(restored)
@@ -380,17 +390,18 @@ class ParquetReader(ColumnarReader):
         self._rows_before += rows.start
         return rows_between(batches, rows)
 
-    def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, leaves: Sequence[int]) -> None:
-        """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
-        if self._drops_nanoseconds:
-            return
-        names = [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
+    def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, names: Sequence[str]) -> None:
+        """Raise BadInput if these INT96 columns of a row group have timestamps with sub-microsecond precision."""
         for name in names:
             nanos = pq.ParquetFile(file, pre_buffer=False).read_row_group(number, [name], use_threads=False)
             micros = source.read_row_group(number, [name], use_threads=False)
             # Overflow affects both sides alike.
             if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():
                 raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {TIME_ADVICE}")
+
+
+def _int96_paths(source: pq.ParquetFile, leaves: Sequence[int]) -> list[str]:
+    return [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
 
 
 def _leaf_integers(table: pa.Table) -> arrow.Integers:
