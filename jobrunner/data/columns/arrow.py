@@ -24,6 +24,7 @@ from jobrunner.data.columns.types import (
     DIGITS_MAX,
     children,
     contains_type,
+    has_only_scalars,
     is_float32_vector,
     is_list,
     is_tensor,
@@ -44,6 +45,7 @@ BATCH_ROWS = 1 << 17
 _BYTES_MAX = (1 << 31) - 1  # The size limit of a column with 32-bit offsets.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
+_WIDE_COLUMNS_MIN = 64
 
 # The `date` objects for this many days since 1970 are created once and shared.
 _CACHED_DAYS = 36_525
@@ -129,6 +131,19 @@ def batch_of(
     if isinstance(columns, Mapping):
         return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
     return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
+    """Return the approximate size of the values, without the rest of the buffers of which they are a slice."""
+    # `nbytes` takes ten times as long for each column, but it also counts dictionaries.
+    if isinstance(batch, pa.RecordBatch) and batch.num_columns >= _WIDE_COLUMNS_MIN and has_only_scalars(batch.schema):
+        return int(pa.ipc.get_record_batch_size(batch))
+
+    try:
+        return int(batch.nbytes)
+    except (pa.ArrowTypeError, pa.ArrowNotImplementedError):
+        # Arrow cannot measure a slice of a view type.
+        return int(batch.get_total_buffer_size())
 
 
 def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
@@ -600,7 +615,8 @@ def aggregate(function: str, keys: pa.Array | pa.ChunkedArray, *values: pa.Array
 def copy_if_table(item: object) -> object:
     """Copy a table or batch, whose buffers may belong to a larger table or to an array that is overwritten later."""
     if isinstance(item, pa.RecordBatch) and item.num_columns:
-        return pa.RecordBatch.from_arrays([pa.concat_arrays([column]) for column in item.columns], schema=item.schema)
+        rows = pa.concat_arrays([item.to_struct_array()])
+        return pa.RecordBatch.from_struct_array(rows).replace_schema_metadata(item.schema.metadata)
     if isinstance(item, pa.Table):
         return pa.Table.from_batches(map(copy_if_table, item.to_batches()), item.schema)
     return item

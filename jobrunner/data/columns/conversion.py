@@ -30,6 +30,7 @@ from jobrunner.data.columns.types import (
     contains_type,
     family,
     field_error,
+    has_only_scalars,
     is_list,
     is_nested,
     is_tensor,
@@ -48,6 +49,9 @@ class UnknownField(ColumnTypeError):
 
 def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[str, pa.Scalar] = {}) -> pa.RecordBatch:
     """Return a batch with exactly this schema. `constants` fill the columns that it lacks. Raises ColumnTypeError."""
+    if batch.schema.equals(schema, check_metadata=True):
+        return batch
+
     batch_columns = dict(zip(batch.schema.names, batch.columns, strict=True))
     columns = []
     for field in schema:
@@ -153,6 +157,8 @@ def in_plain_layout(column: pa.Array) -> pa.Array:
 
 def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Remove unused values from dictionaries, except from ordered dictionaries, whose values define the order."""
+    if has_only_scalars(batch.schema):
+        return batch
     return batch_of(list(map(_trim_dictionaries, batch.columns)), len(batch), batch.schema)
 
 
@@ -177,6 +183,8 @@ def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
 
 
 def allows_nulls(data_type: pa.DataType) -> bool:
+    if not data_type.num_fields:
+        return True
     if pa.types.is_run_end_encoded(data_type):
         return allows_nulls(data_type.value_type)
     fields = [data_type.item_field] if pa.types.is_map(data_type) else children(data_type)

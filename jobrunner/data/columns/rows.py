@@ -84,7 +84,8 @@ _FEW_FIELDS = 3
 
 _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
-_NARROW_TYPE_NAMES = {pa.type_for_alias(name): name for name in _NARROW_TYPES}
+_NUMBER_TYPE_NAMES = {pa.type_for_alias(name).id: name for name in _NARROW_TYPES}
+_NUMBER_TYPE_NAMES |= {pa.int64().id: "int", pa.float64().id: "float"}
 _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")  # Booleans, integers and floats.
 _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
@@ -208,6 +209,8 @@ def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
 
 def row_type(data_type: pa.DataType) -> ColumnType:
     """Return an Arrow type as a column type, such as ["list", "str"]. Encodings, such as dictionaries, are ignored."""
+    if data_type.id in _NUMBER_TYPE_NAMES:
+        return _NUMBER_TYPE_NAMES[data_type.id]
     if pa.types.is_struct(data_type):
         return {field.name: row_type(field.type) for field in data_type}
     if pa.types.is_list(data_type) or pa.types.is_large_list(data_type):
@@ -224,7 +227,7 @@ def row_type(data_type: pa.DataType) -> ColumnType:
     if pa.types.is_decimal128(data_type) and data_type.precision == DIGITS_MAX and data_type.scale:
         return f"decimal {data_type.scale}"
     if not isinstance(data_type, pa.BaseExtensionType):
-        type_name = _NARROW_TYPE_NAMES.get(data_type) or inference.type_of_arrow(data_type)
+        type_name = inference.type_of_arrow(data_type)
         if type_name:
             return type_name
 
@@ -381,6 +384,9 @@ def check_text(column: pa.Array, path: str = "") -> None:
     """Raise ColumnTypeError if an array has a string that is not valid UTF-8."""
     kind = column.type
     if pa.types.is_struct(kind):
+        # One look at the whole type is much faster than one at each field.
+        if "string" not in str(kind):
+            return
         for field, child in zip(kind, column.flatten(), strict=True):
             check_text(child, child_path_of(path, field.name))
     elif is_list(kind):

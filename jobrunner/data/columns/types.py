@@ -17,6 +17,11 @@ NO_CATEGORY_ORDER = (
 )
 UNITS = ("s", "ms", "us", "ns")
 _WITHOUT_VIEWS = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
+_SCALAR_ALIASES = (
+    "null", "bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64", "float32", "float64",
+    "string", "large_string", "binary", "large_binary", "date32", "time64[us]", "timestamp[us]", "duration[us]",
+)  # fmt: skip
+_SCALAR_IDS = frozenset({pa.decimal128(DIGITS_MAX).id, *(pa.type_for_alias(alias).id for alias in _SCALAR_ALIASES)})
 
 
 class NoCommonType(ValueError):
@@ -183,6 +188,11 @@ def map_children(data_type: pa.DataType, change: Callable[[pa.DataType], pa.Data
 def contains_type(data_type: pa.DataType, test: Callable[[pa.DataType], bool]) -> bool:
     """Return whether `test` is true for a type or for any type nested in it."""
     return test(data_type) or any(contains_type(field.type, test) for field in children(data_type))
+
+
+def has_only_scalars(schema: pa.Schema) -> bool:
+    """Return whether no column is nested, encoded, a view or an extension. A wide table can then skip much work."""
+    return _SCALAR_IDS.issuperset([data_type.id for data_type in schema.types])
 
 
 def without_dictionaries(data_type: pa.DataType) -> pa.DataType:

@@ -15,6 +15,7 @@ from jobrunner.data.columns.arrow import (
     Integers,
     Mask,
     array_of,
+    batch_bytes,
     batch_of,
     copy_if_table,
     integers_of,
@@ -64,7 +65,10 @@ def take(batch: pa.RecordBatch, rows: Integers, valid: Mask | None = None) -> pa
     indices = array_of(rows.astype(np.int64, copy=False), pa.int64(), valid)
     if not batch.num_columns:
         return batch_of({}, len(rows))
-    return batch_of(columns_of(pc.take(batch, indices, boundscheck=False)), len(rows))
+
+    taken = pc.take(batch, indices, boundscheck=False)
+    # A field that is not nullable may now have nulls.
+    return taken if valid is None else batch_of(columns_of(taken), len(rows))
 
 
 def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
@@ -167,7 +171,10 @@ def slice_to_fit_memory(batch: pa.RecordBatch, sizes: Integers) -> Iterator[pa.R
 
 
 def take_in_pieces(batch: pa.RecordBatch, rows: Integers, bytes_max: int) -> Iterator[pa.RecordBatch]:
-    for piece in pieces(row_bytes(batch)[rows], bytes_max):
+    """Yield the rows at these indices, which must not repeat, in batches of up to about `bytes_max`."""
+    fits = batch.get_total_buffer_size() <= bytes_max
+    sizes = np.zeros(len(rows), np.int64) if fits else row_bytes(batch)[rows]
+    for piece in pieces(sizes, bytes_max):
         task().progress()
         yield take(batch, rows[piece])
 
@@ -196,7 +203,7 @@ def _concatenate_and_clear(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
 def _cut_to_size(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
     for batch in filter(len, batches):
         # Even rows without columns need memory for their row numbers.
-        size = batch.nbytes + len(batch)
+        size = batch_bytes(batch) + len(batch)
         if size <= bytes_max:
             yield batch, size
             continue
@@ -221,7 +228,7 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
                 buffered.append(copy_if_table(batch.slice(start, length)))
                 marks.append(mark_of_row(batch, start))
                 buffered_rows += length
-                buffered_bytes += buffered[-1].nbytes
+                buffered_bytes += batch_bytes(buffered[-1])
             start += length
 
             if buffered_rows == size or buffered_bytes >= 2 * task().buffer_bytes:
@@ -293,7 +300,7 @@ class SpilledBatches:
     def append(self, batch: pa.RecordBatch) -> None:
         self._positions.append(self._spool.add(batch))
         self.rows += len(batch)
-        self.bytes += batch.nbytes
+        self.bytes += batch_bytes(batch)
 
     def __iter__(self) -> Iterator[pa.RecordBatch]:
         for position in self._positions:

@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, batch_bytes, number_column, numbers_of
 from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, slices_of
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
@@ -99,14 +99,14 @@ class _BatchCursor:
         self._bytes_min = bytes_min
 
     def fill(self) -> None:
-        size = sum(batch.nbytes for batch in self.buffered)
+        size = sum(map(batch_bytes, self.buffered))
         while self.has_more and (not self.buffered or size < self._bytes_min):
             batch = next(self._batches, None)
             if batch is None:
                 self.has_more = False
             else:
                 self.buffered.append(batch)
-                size += batch.nbytes
+                size += batch_bytes(batch)
 
     def pop(self, rows: int) -> Iterator[pa.RecordBatch]:
         while rows:
@@ -165,7 +165,7 @@ class TopRows(OnBatches, frozen=True):
         top_rows: list[pa.RecordBatch] = []
         for batch in filter(len, items):
             top_rows = [self._top(concatenated([*top_rows, self._top(batch)]))]
-            if top_rows[0].nbytes > piece_bytes(per_buffer=4):
+            if batch_bytes(top_rows[0]) > piece_bytes(per_buffer=4):
                 yield from HeadRows(self.count).run(sorted_batches(chain(top_rows, items), self.keys))
                 return
         yield from top_rows

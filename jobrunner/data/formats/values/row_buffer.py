@@ -191,7 +191,7 @@ class RowBuffer:
         self._can_stream = (bool(planned) or self._declared_schema is not None) and not self._directory_names
         self._streamed_tables: Iterable[pa.Table | pa.RecordBatch] | None = None  # `parts` consumes them.
 
-        self._last_type: pa.StructType | None = None
+        self._last_type = None if self._partition_by else self._declared_type  # `_types` already covers it.
         self._buffered: list[pa.StructArray] = []
         self._buffered_bytes = 0
         self._spool = TableSpool(workspace)
@@ -343,7 +343,7 @@ class RowBuffer:
         full_schema = self._declared_schema
         if full_schema is None:
             full_schema = pa.schema(list(self._struct_type()))
-        if isinstance(self._sink, DerivedPartitionSink):
+        if not self._partition_by:
             return full_schema
         return pa.schema([field for field in full_schema if field.name not in self._partition_by], full_schema.metadata)
 
@@ -435,7 +435,7 @@ class RowBuffer:
         size = 0
         for piece in pieces:
             self._progress()
-            pending.append(pa.RecordBatch.from_arrays([piece.column(name) for name in schema.names], schema=schema))
+            pending.append(_with_schema(piece, schema))
             size += size_of(piece)
             if size < bytes_min and len(pending) * len(schema) < _ARRAYS_MAX:
                 continue
@@ -494,6 +494,13 @@ class RowBuffer:
         except ValueError as error:
             raise BadOutput(f"partition_by: {error}") from None
         return "/".join(names) + "/"
+
+
+def _with_schema(batch: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """Keep the columns of `schema`, which already have its types."""
+    if batch.schema.equals(schema, check_metadata=True):
+        return batch
+    return pa.RecordBatch.from_arrays([batch.column(name) for name in schema.names], schema=schema)
 
 
 def size_of(batch: pa.RecordBatch) -> int:

@@ -1,4 +1,4 @@
-"""Operations on record batches of any Arrow types: their size, cutting them, and their digest."""
+"""Operations on record batches of any Arrow types: cutting them, taking their rows, and their digest."""
 
 import hashlib
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, batch_of, cast_bytes, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, batch_bytes, batch_of, cast_bytes, number_column, numbers_of
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.system.imports import pc
 
@@ -15,30 +15,27 @@ from jobrunner.support.system.imports import pc
 _DECODED_BYTES = 1 << 22
 
 
-def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
-    """Return the size of the values, without the rest of the buffers of which they are a slice."""
-    try:
-        return int(batch.nbytes)
-    except (pa.ArrowTypeError, pa.ArrowNotImplementedError):
-        # Arrow cannot measure a slice of a view type.
-        return int(batch.get_total_buffer_size())
-
-
 def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield slices with their `batch_bytes`. A slice exceeds `bytes_max` only if cutting would not shrink it."""
+    pending = [_measured(batch)]
+    while pending:
+        piece, size = pending.pop()
+        if len(piece) > rows_max or (len(piece) > 1 and size > bytes_max):
+            middle = len(piece) // 2
+            first, first_size = _measured(piece.slice(0, middle))
+            second, second_size = _measured(piece.slice(middle, len(piece) - middle))
+
+            # Each half would repeat most of the bytes.
+            is_shared = 2 * (first_size + second_size) > 3 * size
+            if len(piece) > rows_max or not is_shared:
+                pending += [(second, second_size), (first, first_size)]
+                continue
+        yield piece, size
+
+
+def _measured(batch: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:
     batch = with_used_dictionaries(batch)
-    size = batch_bytes(batch)
-    if len(batch) > rows_max or (len(batch) > 1 and size > bytes_max):
-        middle = len(batch) // 2
-        halves = (batch.slice(0, middle), batch.slice(middle, len(batch) - middle))
-        halves = (with_used_dictionaries(halves[0]), with_used_dictionaries(halves[1]))
-        # Each half would repeat most of the bytes.
-        is_shared = 2 * sum(map(batch_bytes, halves)) > 3 * size
-        if len(batch) > rows_max or not is_shared:
-            for half in halves:
-                yield from cut_batch(half, rows_max=rows_max, bytes_max=bytes_max)
-            return
-    yield batch, size
+    return batch, batch_bytes(batch)
 
 
 def with_used_dictionaries(batch: pa.RecordBatch) -> pa.RecordBatch:
