@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.ids import JobId
+from jobrunner.support.spec.file_counts import SKIPPED_PREFIX
 from jobrunner.support.spelling import option
 from jobrunner.worker.logs.capture import job_log_directory
 
@@ -24,9 +25,6 @@ if TYPE_CHECKING:
 LINES_MAX = 200  # For each job.
 _LINE_BYTES_MAX = 2_000  # A longer line counts as several.
 _POLL_S = 0.25
-
-# The run ends with a summary of these, so they must not crowd out the user's lines.
-_SKIPPED_RECORD = b"jobrunner: skipped: "
 
 
 class TaskOutput:
@@ -67,7 +65,8 @@ class TaskOutput:
                         break
 
                     self._offsets[path] += len(line)
-                    if line.startswith(_SKIPPED_RECORD):
+                    # The run ends with a summary of skipped records, so they must not crowd out the user's lines.
+                    if line.startswith(SKIPPED_PREFIX.encode()):
                         continue
 
                     # Progress bars redraw themselves after a carriage return.

@@ -22,7 +22,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import ErrorPolicy
-from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, UNREADABLE, count_file
+from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, SKIPPED_PREFIX, UNREADABLE, count_file
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX, CallCounts, add_counts
 from jobrunner.support.spec.plan_values import InputPlan
 
@@ -107,7 +107,7 @@ class BadRecords:
         if position:
             count_file(self.by_file, shown_url(position.url), 1)
         if count <= _LOGGED_MAX and not self._quiet:
-            print(f"jobrunner: skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
+            print(f"{SKIPPED_PREFIX}{_describe_position(position)}: {reason}", file=sys.stderr)
         if 0 < self.plan.count_max < count:
             problem = f"more than input.bad_records_max = {self.plan.count_max} bad records"
             raise NonRetryableError(

@@ -10,6 +10,8 @@ TASK_FILES_MAX = 3
 JOB_FILES_MAX = 20
 _FILES_SHOWN_MAX = 3
 
+SKIPPED_PREFIX = "jobrunner: skipped: "  # Starts the line for a bad record in an attempt's log.
+
 # Names of counters.
 UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
