@@ -178,7 +178,7 @@ def throughput_text(status: JobStatus, stage: StageStatus, elapsed_s: float, *, 
 
     parts.append(counted(status.counters.get(BAD_RECORDS, 0), "bad record"))
 
-    if has_rate and shows_time_left and stage.done + stage.running < stage.tasks:
+    if has_rate and shows_time_left:
         # Until several tasks have finished, those that run beside them are at least half done.
         progress = computed + max(0, stage.running - computed) / 2
         left_s = elapsed_s * (stage.tasks - stage.reused - progress) / progress

@@ -3,6 +3,7 @@
 import io
 import json
 import sys
+import time
 
 import msgspec
 import pytest
@@ -251,4 +252,12 @@ def test_rate_and_time_left_ignore_reused_tasks() -> None:
     status = msgspec.structs.replace(status_of(JobState.RUNNING), counters={"input.bad_records": 2})
     stage = msgspec.structs.replace(status.stages[-1], tasks=20, done=12, reused=8, running=2, input_rows=1200)
     assert throughput_text(status, stage, 10) == "1,200 records, 40.0/s, 2 bad records, about 20 s left"
-    assert "left" not in throughput_text(status, msgspec.structs.replace(stage, done=19, running=1), 10)
+
+
+@pytest.mark.parametrize(("done", "shows_time_left"), [(18, True), (19, False)])
+def test_time_left_is_hidden_once_no_task_waits(done: int, shows_time_left: bool) -> None:
+    status = status_of(JobState.RUNNING)
+    stage = msgspec.structs.replace(status.stages[-1], tasks=20, done=done, running=1)
+    with LiveDisplay(sys.stderr, started_at={stage.name: time.monotonic() - 10}) as display:
+        display.show(msgspec.structs.replace(status, stages=[stage]))
+    assert ("left" in display._throughput) == shows_time_left
