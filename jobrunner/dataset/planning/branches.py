@@ -82,7 +82,7 @@ class Spread(msgspec.Struct, frozen=True):
 
     senders: Sequence["Branch"]
     call: CallSite
-    is_automatic: bool  # The planner has added it for an expensive function.
+    is_automatic: bool  # The planner has added it for an expensive function, or for a join that multiplies rows.
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):

@@ -239,7 +239,9 @@ class Compiler:
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
         uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
-        to_spread = nodes_to_spread(self.plan)
+        join_tasks = {join: useful_tasks(self.plan, join, self.estimates) for join in joins_of(self.plan.root)}
+        busy_joins = [join for join, tasks in join_tasks.items() if tasks]
+        to_spread = nodes_to_spread(self.plan, self.estimates, busy_joins=busy_joins)
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
 
         for node in all_nodes:
@@ -252,7 +254,7 @@ class Compiler:
                 self._compile(node)
             if len(node.inputs) > 1 and not self.plan.keeps_sources:
                 self._set_branches(node, with_shared_sources(self._branches_of(node)))
-            if tasks := useful_tasks(self.plan, node, self.estimates):
+            if isinstance(node, nodes.JoinNode) and (tasks := join_tasks[node]):
                 self._set_branches(node, [branch.with_useful_tasks(tasks) for branch in self._branches_of(node)])
             if node in to_spread:
                 self._spread(node)

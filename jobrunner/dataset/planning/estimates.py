@@ -40,6 +40,9 @@ BROADCAST_MEMORY_BYTES_MAX = 2 * TABLE_BYTES_MAX
 # Above this input size, the overhead of an extra stage is negligible.
 LARGE_INPUT_BYTES = 4 << 30
 
+# The number of rows that `explode` or `flat_map` is assumed to make of one. Too high a guess only adds small tasks.
+SPLIT_ROW_PARTS = 1_000
+
 _INDEX_BYTES_PER_ROW = 8  # The overhead of a broadcast table's hash index.
 
 # The assumed size of a computed value: that of a decimal256, the widest number.
@@ -101,6 +104,8 @@ class Estimates:
                     if isinstance(node, nodes.ReadNode)
                     else sum(known[each] for each in node.inputs)
                 )
+                if node.row_count.splits_rows:
+                    rows *= SPLIT_ROW_PARTS
                 known[node] = min(rows, node.row_count.rows_max or rows)
         return known[root]
 

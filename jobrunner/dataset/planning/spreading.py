@@ -1,6 +1,6 @@
 """The rules that give more tasks to few rows that cause much work: for expensive functions, and for joins."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -19,13 +19,14 @@ from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.dataset import nodes
 from jobrunner.dataset.plan import Key, Node, is_limit, topological
-from jobrunner.dataset.planning.estimates import Estimates, local_files
+from jobrunner.dataset.planning.estimates import SPLIT_ROW_PARTS, Estimates, local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.splits import plan_splits
 from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.engine.planner.workloads import Workload
 from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
@@ -38,13 +39,13 @@ _TASK_ROWS = 1 << 18
 _TASK_RECORDS = 1 << 15
 
 _JOIN_TASKS_MIN = 8  # Few joins come near their bound, so a lower one does not count.
-_JOIN_ROWS_MAX = 1 << 24
+_MATCHES_MIN = 8  # With fewer matches for each row, spreading the rows costs about as much as joining them.
 _SAMPLED_ROWS = 4_096
 _SAMPLED_BYTES = 1 << 17
 
 
-def nodes_to_spread(plan: ResolvedPlan) -> set[Node]:
-    """Return the nodes whose few tasks would otherwise make the calls of an expensive function.
+def nodes_to_spread(plan: ResolvedPlan, estimates: Estimates, *, busy_joins: Iterable[nodes.JoinNode]) -> set[Node]:
+    """Return the nodes whose few tasks would otherwise call an expensive function, or run one of `busy_joins`.
 
     Rows on their way to a limit are never spread, because each task would make as many calls as the limit allows.
     """
@@ -64,6 +65,17 @@ def nodes_to_spread(plan: ResolvedPlan) -> set[Node]:
         # The function of a grouping or a window runs in the tasks of its own shuffle.
         if node.has_expensive_calls and all(use.is_join_side or not use.shuffles for use in node.uses):
             before_calls.update(node.inputs)
+
+    def inputs_since_spreading(node: Node) -> list[Node]:
+        return [source for source in _inputs_in_same_task(plan, node) if source not in spread]
+
+    # Spread directly before a join, so that the user's earlier functions still get the records themselves.
+    for join in busy_joins:
+        probe = _multiplied_input(plan, join, estimates)
+        if probe is None or probe in before_limits:
+            continue
+        if any(_has_few_tasks(plan, step) for step in topological(probe, inputs_since_spreading)):
+            spread.add(probe)
     return spread
 
 
@@ -101,7 +113,9 @@ def _may_unbalance(node: Node) -> bool:
             return node.method == "map_batches"
         case nodes.MapNode():
             return node.method in ("filter", "flat_map")
-        case nodes.FilterNode() | nodes.ExplodeNode() | nodes.JoinNode() | nodes.WindowNode() | nodes.MapGroupsNode():
+        case nodes.FilterNode() | nodes.KeyFilterNode() | nodes.ExplodeNode():
+            return True
+        case nodes.JoinNode() | nodes.WindowNode() | nodes.MapGroupsNode():
             return True
     return is_limit(node)
 
@@ -135,26 +149,70 @@ def _has_whole_file(files: Sequence[InputFile], format: FileInputFormat) -> bool
     return len(splits) < _SPLITS_MIN
 
 
-def useful_tasks(plan: ResolvedPlan, node: Node, estimates: Estimates) -> int:
-    """Return the number of tasks that a join may keep busy by multiplying rows, or 0 for any other node.
+def useful_tasks(plan: ResolvedPlan, node: nodes.JoinNode, estimates: Estimates) -> int:
+    """Return the number of tasks that a join may keep busy by multiplying rows, or 0 if it needs no more than usual.
 
     A join gives more rows than it reads only if keys repeat on both sides. No result depends on this guess.
     """
-    if not isinstance(node, nodes.JoinNode) or not node.row_count.may_multiply:
+    if not node.row_count.may_multiply:
         return 0
 
     smaller, larger = sorted(plan.edges(node), key=lambda edge: estimates.source_rows(edge.source))
     pairs = estimates.source_rows(smaller.source) * estimates.source_rows(larger.source)
-    tasks = pairs // (_TASK_ROWS if plan.joins_tables(node) else _TASK_RECORDS)
-
-    # A large input has enough tasks already.
-    if tasks < _JOIN_TASKS_MIN or estimates.source_rows(larger.source) > _JOIN_ROWS_MAX:
+    tasks = pairs // _rows_per_task(plan, node)
+    if tasks < _JOIN_TASKS_MIN:
         return 0
-    return 0 if any(_looks_unique(plan, edge.source, edge.use.key) for edge in (smaller, larger)) else tasks
+
+    has_unique_side = any(_rows_per_key(plan, edge.source, edge.use.key) == 1 for edge in (smaller, larger))
+    return 0 if has_unique_side else tasks
 
 
-def _looks_unique(plan: ResolvedPlan, node: Node, key: Key) -> bool:
-    """Return whether a key's columns come from a grouping by them, or from a source that starts without duplicates."""
+def _rows_per_task(plan: ResolvedPlan, join: nodes.JoinNode) -> int:
+    return _TASK_ROWS if plan.joins_tables(join) else _TASK_RECORDS
+
+
+def _multiplied_input(plan: ResolvedPlan, join: nodes.JoinNode, estimates: Estimates) -> Node | None:
+    """Return the input whose tasks run a broadcast join, if there is evidence that its rows have many matches.
+
+    Spreading costs a shuffle, which an ordinary lookup must not pay. So it is not enough that keys may repeat.
+    """
+    if plan.shuffles(join):
+        return None
+
+    probe, build = sorted(plan.edges(join), key=lambda edge: plan.is_broadcast(join, edge.position))
+    if _may_be_lookup_table(build.source, probe=probe.source):
+        return None
+
+    matches = estimates.source_rows(build.source)
+    # A cross join has a constant key, so all rows match.
+    if build.use.key.columns != ():
+        matches = min(matches, _rows_per_key(plan, build.source, build.use.key) or 1)
+
+    tasks = estimates.source_rows(probe.source) * matches // _rows_per_task(plan, join)
+    return probe.source if matches >= _MATCHES_MIN and tasks >= _JOIN_TASKS_MIN else None
+
+
+def _may_be_lookup_table(build: Node, *, probe: Node) -> bool:
+    """Return whether a side may keep only one of the rows that its source has for a key, such as the latest version."""
+    steps = [node for node in topological(build) if node.inputs]
+    drops_rows = any(step.row_count.may_drop for step in steps)
+    has_window = any(isinstance(step, nodes.WindowNode) for step in steps)
+
+    # The purpose of a self-join is to pair the rows of a key, unless a window has picked one of them.
+    is_self_join = _source_calls(build) == _source_calls(probe)
+    return drops_rows and (has_window or not is_self_join)
+
+
+def _source_calls(node: Node) -> set[tuple[str, str]]:
+    # The nodes cannot be compared, because each use of a columnar source has its own copy.
+    return {(read.call.method, read.call.arguments) for read in nodes.reads_of(node)}
+
+
+def _rows_per_key(plan: ResolvedPlan, node: Node, key: Key) -> int | None:
+    """Guess how many rows share a key, from the grouping, the explosion or the source that its columns come from.
+
+    Return 1 only if there is no sign of a duplicate, and None if nothing is known.
+    """
     names = set(key.names) if key.columns and not key.expressions else set()
     while names and node.inputs:
         for edge in plan.edges(node):
@@ -162,19 +220,22 @@ def _looks_unique(plan: ResolvedPlan, node: Node, key: Key) -> bool:
             if len(copies) == len(names) and all(map(plan.row_schemas[edge.source].may_have, copies)):
                 break
         else:
-            return False
+            return None
+
+        if node.row_count.splits_rows:
+            return SPLIT_ROW_PARTS
 
         is_grouping = isinstance(node, nodes.AggregateNode | nodes.DistinctNode)
         if is_grouping and edge.use.key.columns is not None:
-            return copies.issuperset(edge.use.key.columns)
+            return 1 if copies.issuperset(edge.use.key.columns) else None
         node, names = edge.source, copies
 
     # The job reads the same rows, and reports their errors.
     with suppress(Exception):
         if names and isinstance(node, nodes.ReadNode):
             keys = _first_keys(plan, node, sorted(names))
-            return 0 < len(set(keys)) == len(keys)
-    return False
+            return divide_up(len(keys), len(set(keys))) if keys else None
+    return None
 
 
 def _first_keys(plan: ResolvedPlan, node: nodes.ReadNode, names: Sequence[str]) -> Sequence[Hashable]:

@@ -1,6 +1,7 @@
 """Spreading rows over tasks: before expensive functions, for joins that multiply them, and with `repartition`."""
 
 import json
+import math
 import tempfile
 import threading
 from collections import Counter, defaultdict
@@ -11,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.dataset.planning import estimates, spreading
 
 TABLE = pa.table({"id": pa.array(range(200), pa.int16()), "parts": [[0] * 40] + [[]] * 199})
 SOURCES = {"table": jr.from_arrow(TABLE), "records": jr.from_items(TABLE.to_pylist())}
@@ -236,3 +238,105 @@ def test_only_a_join_that_may_multiply_rows_fills_the_slots(format, rows, group,
     pairs = items.join(items, on="basket", suffix="_2", broadcast=broadcast)
     assert pairs.write_parquet(tmp_path / "out", inline=True, slots=4).status.stages[-1].tasks == tasks
     assert len(pa.table(jr.open_output(tmp_path / "out"))) == rows * group
+
+
+@pytest.fixture(params=["parquet", "json"])
+def sales(request, tmp_path: Path, monkeypatch) -> jr.Dataset:
+    """Ten days with two baskets of ten items each, which count as much work."""
+    monkeypatch.setattr(spreading, "_TASK_ROWS", 16)
+    monkeypatch.setattr(spreading, "_TASK_RECORDS", 16)
+
+    rows = jr.from_items([{"id": id, "basket": id // 10, "item": id % 10, "day": id // 20} for id in range(200)])
+    getattr(rows, f"write_{request.param}")(tmp_path / "sales", **RUN)
+    return getattr(jr, f"read_{request.param}")(tmp_path / "sales")
+
+
+def last_day(sales: jr.Dataset) -> jr.Dataset:
+    return sales.filter(jr.col("day") == 9)
+
+
+def exploded(sales: jr.Dataset) -> jr.Dataset:
+    return jr.from_arrow(pa.table({"basket": [0, 1], "item": [list(range(10))] * 2})).explode("item")
+
+
+def joined(left: jr.Dataset, right: jr.Dataset, **options) -> jr.Dataset:
+    return left.join(right, suffix="_2", broadcast=True, **options)
+
+
+MULTIPLYING_JOINS = {
+    "self-join": lambda sales: joined(last_day(sales), last_day(sales), on="basket"),
+    "filter": lambda sales: joined(last_day(sales), sales, on="item", how="left"),
+    "limit": lambda sales: joined(sales.limit(20), sales, on="item"),
+    "explosion": lambda sales: joined(exploded(sales), sales, on="item"),
+    "exploded self-join": lambda sales: joined(exploded(sales), exploded(sales), on="basket"),
+    "cross": lambda sales: joined(last_day(sales), sales, how="cross"),
+}
+
+
+@pytest.mark.parametrize("join", MULTIPLYING_JOINS)
+def test_multiplying_join_is_divided_evenly(sales: jr.Dataset, join: str, monkeypatch) -> None:
+    pairs = MULTIPLYING_JOINS[join](sales)
+    placed = pairs.map(lambda row: {"task": jr.task().partition}).collect(inline=True, slots=2)
+    assert task_sizes(placed) == [len(placed) // 2] * 2
+
+    rows = pairs.collect(inline=True, slots=2)
+    monkeypatch.setattr(spreading, "_MATCHES_MIN", math.inf)
+    assert rows == pairs.collect(inline=True, slots=2)
+
+
+def first_of_each_basket(sales: jr.Dataset) -> jr.Dataset:
+    return sales.filter(jr.row_number().over("basket", order_by="id") == 1)
+
+
+UNSPREAD_JOINS = {
+    "unique key": lambda sales: joined(last_day(sales), sales, on="id"),
+    "few matches": lambda sales: joined(last_day(sales), sales, on=["day", "item"]),
+    "unknown key": lambda sales: joined(last_day(sales), sales.map(dict), on="basket"),
+    "grouped": lambda sales: joined(last_day(sales), sales.distinct("basket"), on="basket"),
+    "window": lambda sales: joined(last_day(sales), first_of_each_basket(sales), on="basket"),
+    "filtered lookup": lambda sales: joined(exploded(sales), last_day(sales), on="item"),
+    "one row": lambda sales: joined(last_day(sales), sales.aggregate(total=jr.Count()), how="cross"),
+    "semi": lambda sales: last_day(sales).join(sales, on="basket", how="semi", broadcast=True),
+    "shuffled": lambda sales: last_day(sales).join(sales, on="basket", suffix="_2", broadcast=False),
+    "even input": lambda sales: joined(sales, sales, on="basket"),
+    "before a limit": lambda sales: joined(last_day(sales), sales, on="basket").limit(3),
+}
+
+
+@pytest.mark.parametrize("join", UNSPREAD_JOINS)
+def test_other_joins_get_no_additional_stage(sales: jr.Dataset, join: str) -> None:
+    assert "spread(after " not in UNSPREAD_JOINS[join](sales).explain()
+
+
+def test_rows_that_a_key_filter_leaves_are_spread(sales: jr.Dataset, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 0)
+    pq.write_table(pa.table({"basket": [id // 10 for id in range(200)], "day": range(200)}), tmp_path / "baskets")
+    baskets = jr.read_parquet(tmp_path / "baskets")
+    assert "spread(after join)" in joined(baskets, baskets.filter(jr.col("day") >= 190), on="basket").explain()
+
+
+def test_join_takes_unpicklable_records_in_their_task(sales: jr.Dataset) -> None:
+    pairs = partly_local("lock").join(sales.select("item", "day"), on="id", right_on="item", broadcast=True)
+    assert "spread(after flat_map)" in pairs.explain()
+    assert pairs.select("id").collect(inline=True, slots=2) == [{"id": id} for id in range(10) for _ in range(20)]
+
+
+def test_function_before_a_spread_join_gets_no_copies(sales: jr.Dataset) -> None:
+    def next_item(shared: list[int]):
+        return {"item": shared.pop()}
+
+    pairs = (
+        jr.from_items([[3, 4]])
+        .flat_map(lambda items: [items, items])
+        .map(next_item)
+        .join(sales, on="item", broadcast=True)
+    )
+    assert "spread(after map)" in pairs.explain()
+    assert {row["item"] for row in pairs.collect(**RUN)} == {3, 4}
+
+
+def test_shuffled_join_of_a_large_input_fills_the_slots(sales: jr.Dataset, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(estimates.Estimates, "source_rows", lambda self, node: 10**9)
+    pairs = last_day(sales).join(last_day(sales), on="item", suffix="_2", broadcast=False)
+    result = pairs.write_json(tmp_path / "out", inline=True, slots=2, settings={"shuffle.coalesce_bytes": 10_000})
+    assert result.status.stages[-1].tasks == 2
