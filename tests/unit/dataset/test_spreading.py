@@ -143,6 +143,21 @@ def test_instances_of_a_plain_class_are_spread() -> None:
     assert labels.map(lambda _: jr.task().partition, retries=1).collect(**RUN, mappers=2) == [0, 1]
 
 
+def test_records_that_share_a_value_are_spread_as_copies() -> None:
+    """No rule can tell whether a function only reads the value, so the documentation promises only its content."""
+
+    def pages(count: int):
+        languages = ["en"]
+        return ({"page": page, "languages": languages} for page in range(count))
+
+    def with_german(row):
+        row["languages"].append("de")
+        return jr.task().partition, row["languages"]
+
+    results = jr.from_items([4]).flat_map(pages).map(with_german, retries=1).collect(**RUN, mappers=2)
+    assert results == [(task, ["en", "de"]) for task in (0, 0, 1, 1)]
+
+
 LATER_STEPS = {
     "select": lambda rows: rows.select("id"),
     "aggregate": lambda rows: rows.aggregate(total=jr.Sum("id")),
