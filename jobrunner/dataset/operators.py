@@ -707,6 +707,12 @@ def positions(branch: int) -> Iterator[bytes]:
     return map(_POSITION.pack, repeat(branch), repeat(task().partition), count())
 
 
+def partition_by_branch(position: bytes, partitions: int) -> int:
+    """Give each branch its own partition. The empty key, which carries field names, goes to the first."""
+    branch: int = _POSITION.unpack(position)[0] if position else 0
+    return branch
+
+
 class ByPosition(Operator, frozen=True):
     """Key each record by its position, so that the keys sort in the order of the dataset."""
 

@@ -34,6 +34,7 @@ from jobrunner.dataset.operators import (
     ToLines,
     ToOutput,
     Ungroup,
+    partition_by_branch,
 )
 from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.records.columns import ChunksToOutput, CopyRecords, Projector
@@ -52,6 +53,9 @@ from jobrunner.protocol.values import ResourceRequest
 # The limit per input of a stage, which has two inputs if it is a join.
 BRANCHES_MAX = (EDGES_MAX - 1) // 2
 
+# Dividing records evenly takes two more stages for each branch. With more branches, a job would have too many stages.
+_SAMPLED_BRANCHES_MAX = 250
+
 # A small input that may cause much work gets at most this many tasks, since each of them may read all of it.
 _USEFUL_TASKS_MAX = 64
 
@@ -65,7 +69,7 @@ _NAME_CHARS_MAX = 22
 class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
 
-    partition: TotalOrder | None = None
+    partition: TotalOrder | Callable[[bytes, int], int] | None = None
     tasks: int = 0  # 0 means the run's number of reducers.
     combine: object = None
     sort_values: bool = False
@@ -370,9 +374,9 @@ class Stages:
         """Merge branches until a single stage can read them all. See `gather` for `tasks`."""
         size = EDGES_MAX - 1
         while len(branches) > BRANCHES_MAX:
-            branches = [
-                self.gather(branches[start : start + size], tasks=tasks) for start in range(0, len(branches), size)
-            ]
+            may_sample = len(branches) <= _SAMPLED_BRANCHES_MAX
+            groups = [branches[start : start + size] for start in range(0, len(branches), size)]
+            branches = [self.gather(group, tasks=tasks, may_sample=may_sample) for group in groups]
         return branches
 
     def _with_closed_senders(self, branch: Branch, spread: Spread) -> Branch:
@@ -421,11 +425,16 @@ class Stages:
         numbered = self.numbered(branches, lambda _, edge, position: EvenRanges(edge, position), call)
         return tuple(map(self.close, numbered))
 
-    def gather(self, branches: Sequence[Branch], *, tasks: int = 0) -> Branch:
-        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer."""
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, may_sample: bool = True) -> Branch:
+        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer.
+
+        Without `may_sample`, records get one task per branch instead.
+        """
         if not all(branch.gives_batches for branch in branches):
             parents = self.close_all(branches, Store() if tasks == 1 else ByPosition())
             shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
+            if not tasks and not may_sample:
+                shuffle = ShuffleOptions(partition=partition_by_branch, tasks=len(branches))
             return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving_fields(branches)
         from jobrunner.dataset.tables.exchange import LoadBatches, StoreBatches
 

@@ -12,7 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.planning import estimates, spreading
+from jobrunner.dataset.planning import branches, estimates, spreading
+from jobrunner.master.service.validation import STAGES_MAX
 
 TABLE = pa.table({"id": pa.array(range(200), pa.int16()), "parts": [[0] * 40] + [[]] * 199})
 SOURCES = {"table": jr.from_arrow(TABLE), "records": jr.from_items(TABLE.to_pylist())}
@@ -355,3 +356,24 @@ def test_shuffled_join_of_a_large_input_fills_the_slots(sales: jr.Dataset, tmp_p
     pairs = last_day(sales).join(last_day(sales), on="item", suffix="_2", broadcast=False)
     result = pairs.write_json(tmp_path / "out", inline=True, slots=2, settings={"shuffle.coalesce_bytes": 10_000})
     assert result.status.stages[-1].tasks == 2
+
+
+# --- unions ----------------------------------------------------------------------------------------------------------
+
+
+def union_of_maps(sources: int) -> jr.Dataset:
+    days = [jr.from_items([2 * day, 2 * day + 1]).map(lambda id: {"id": id}) for day in range(sources)]
+    return jr.Dataset.union(*days)
+
+
+def test_grouping_a_year_of_sources_stays_within_the_limit_of_stages() -> None:
+    plan = union_of_maps(365).groupby("id").aggregate(rows=jr.Count()).explain()
+    stages = [line for line in plan.splitlines() if not line.startswith(" ")]
+    assert len(stages) <= STAGES_MAX
+
+
+def test_sources_that_are_merged_without_a_sample_keep_their_order(monkeypatch) -> None:
+    monkeypatch.setattr(branches, "_SAMPLED_BRANCHES_MAX", 5)
+    rows = union_of_maps(13).filter(IS_EARLY)
+    assert rows.aggregate(ids=jr.Collect("id")).collect(inline=True, reducers=3) == [{"ids": list(range(26))}]
+    assert rows.with_row_index("index").collect(**RUN) == [{"index": id, "id": id} for id in range(26)]
