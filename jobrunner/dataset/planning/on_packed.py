@@ -1,4 +1,4 @@
-"""Plans sort, distinct, join, window functions and simple aggregates for records that have no schema.
+"""Plans sort, distinct, join, window functions and some aggregates for records that have no schema.
 
 The records are first *packed* into Arrow batches, beside their encoded keys. The operators for rows with a schema can
 then process them, and give them the same order. See `records/transport.py`.
@@ -21,6 +21,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner, with_
 from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches, divisible_shuffle
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.column_folding import FinishColumns, FoldColumns, MergeColumns
+from jobrunner.dataset.records.distinct_counts import FinishPackedGroups, PackGroups, counted_schema, value_grouping
 from jobrunner.dataset.records.grouping import aggregation_operators
 from jobrunner.dataset.records.joins import ProbeChunks, UnpackJoined, packed_join
 from jobrunner.dataset.records.transport import (
@@ -38,8 +39,8 @@ from jobrunner.dataset.records.transport import (
     computes_with_values,
     packed_window_operator,
 )
-from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups
-from jobrunner.dataset.tables.columns import RowsWhere
+from jobrunner.dataset.tables.aggregation import ByKeyAndValue, CountValues, FoldRows, GroupingSpec, MergeGroups
+from jobrunner.dataset.tables.columns import RowsWhere, Widen
 from jobrunner.dataset.tables.exchange import KEY, AddPositions, ByHash, ByJoinKey, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey
@@ -68,6 +69,8 @@ class PackedPlanner:
                 return [self._sort(node, *inputs)]
             case nodes.DistinctNode():
                 return [self._distinct(node, *inputs, is_ordered=is_ordered)]
+            case nodes.AggregateNode() if node in self._plan.divided_counts:
+                return [self._divided_counts(node, *inputs, is_ordered=is_ordered)]
             case nodes.AggregateNode():
                 return [self._aggregate(node, *inputs, is_ordered=is_ordered)]
             case nodes.WindowNode():
@@ -150,16 +153,35 @@ class PackedPlanner:
             for branch in self._stages.limit_fan_in(branches)
         ]
 
-        by_key = (SortKey(KEY),)
-        if is_ordered and not Estimates(self._plan).is_small_final_aggregate(node):
-            branch = self._tables.by_range(TypedBranches(folded, {}), by_key, node.call, breaks_ties=False)
-        else:
-            # A single task needs no sampling to order its keys.
-            parents = self._stages.close_all(folded, ByHash((KEY,)))
-            branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=int(is_ordered))).then(LoadBatches())
-
-        branch = branch.then(Sort(by_key)).then(MergeColumns(results, node.key.is_tuple))
+        branch = self._by_key(node, folded, is_ordered=is_ordered)
+        branch = branch.then(Sort((SortKey(KEY),))).then(MergeColumns(results, node.key.is_tuple))
         return branch.then(FinishColumns(results, node.key.names), node.call)
+
+    def _divided_counts(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        mark_depth = self._records.types.mark_depth(node)
+        project, aggregation, finish = aggregation_operators(node.key, node.reducers, mark_depth=mark_depth)
+        pairs = self._records.as_pairs(node, branches, project, combine=aggregation)
+        packed = [branch.then(PackGroups(aggregation)) for branch in pairs]
+
+        grouping = value_grouping(aggregation)
+        by_value = Branch(parents=self._stages.close_all(packed, ByKeyAndValue(grouping)), shuffle=ShuffleOptions())
+        counted = by_value.then(CountValues(grouping), replace(node.call, step="values"))
+
+        schema = counted_schema(aggregation)
+        groups = self._by_key(node, [counted.then(Widen(schema, "aggregate"))], is_ordered=is_ordered)
+        # The counts of a group precede its pickles, which keep their order.
+        sort_keys = tuple(SortKey(name, nulls_last=True) for name in schema.names[:-1])
+        return groups.then(Sort(sort_keys)).then(FinishPackedGroups(finish), node.call)
+
+    def _by_key(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        """Bring the partial results of each group to one task. With `is_ordered`, the tasks get ascending keys."""
+        # A single task needs no sampling to order its keys.
+        has_one_task = not node.key.names or (is_ordered and Estimates(self._plan).is_small_final_aggregate(node))
+        if is_ordered and not has_one_task:
+            return self._tables.by_range(TypedBranches(branches, {}), (SortKey(KEY),), node.call, breaks_ties=False)
+
+        parents = self._stages.close_all(branches, ByHash((KEY,)))
+        return Branch(parents=parents, shuffle=ShuffleOptions(tasks=int(has_one_task))).then(LoadBatches())
 
     def _window(self, node: nodes.WindowNode, branches: Branches, *, is_ordered: bool) -> Branches:
         window = node.window

@@ -43,7 +43,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.planning.known_types import TypeKeeper
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records import distinct_counts, grouping
+from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.known_types import FilterMarkedRows
@@ -243,11 +243,20 @@ class RecordPlanner:
         return holder
 
     def _shuffle(self, node: Node, branches: Branches, *, is_ordered: bool) -> Branch:
+        if node in self._plan.divided_counts:
+            (branch,) = self._compile_packed(node, [branches], is_ordered)
+            return branch
+
         mark_depth = self.types.mark_depth(node)
         map_side, shuffle, reduce_side = _shuffle_steps(node, self._plan, is_ordered=is_ordered, mark_depth=mark_depth)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             # A single task needs no sampling to order its keys.
             shuffle = replace(shuffle, partition=None, tasks=1)
+        senders = self.as_pairs(node, branches, map_side, combine=shuffle.combine)
+        return Branch(parents=tuple(map(self._stages.close, senders)), shuffle=shuffle).then(reduce_side, node.call)
+
+    def as_pairs(self, node: Node, branches: Branches, map_side: Operator, *, combine: object) -> Branches:
+        """Append `map_side`, which gives each record its key, or an equivalent that is faster for the branch."""
         map_side = self.with_numbered_keys(map_side, node)
         senders = []
         branches = self._stages.limit_fan_in(branches)
@@ -257,27 +266,13 @@ class RecordPlanner:
             needs_chunks = node.expressions or not branch.gives_single_records
             if isinstance(last, grouping.Project) and EVERY_COLUMN not in node.uses[0].columns and needs_chunks:
                 branch = self.in_chunks(branch, self.used_fields(*node.inputs))
-                assert isinstance(shuffle.combine, grouping.Aggregation)
-                last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
-            if isinstance(shuffle.combine, grouping.Aggregation) and shuffle.combine.may_add_arrays:
+                assert isinstance(combine, grouping.Aggregation)
+                last = grouping.FoldChunks(last.key, last.inputs, combine)
+            if isinstance(combine, grouping.Aggregation) and combine.may_add_arrays:
                 branch = branch.then(last, node.call)
-                last = grouping.AddArrays(shuffle.combine)
+                last = grouping.AddArrays(combine)
             senders.append(branch.ending_with(last, node.call))
-
-        # With a key, there may be many small groups, each of whose values would become a pair.
-        if node in self._plan.divided_counts and not node.uses[0].key.names:
-            assert isinstance(reduce_side, grouping.FinishAggregation)
-            return self._counted_in_buckets(node, senders, reduce_side)
-        return Branch(parents=tuple(map(self._stages.close, senders)), shuffle=shuffle).then(reduce_side, node.call)
-
-    def _counted_in_buckets(self, node: Node, senders: Branches, finish: grouping.FinishAggregation) -> Branch:
-        aggregation = finish.aggregation
-        parents = self._stages.close_all(senders, distinct_counts.ByValueBucket(aggregation))
-        buckets = Branch(parents=parents, shuffle=ShuffleOptions())
-        counts = buckets.then(distinct_counts.CountBuckets(len(aggregation.results)), replace(node.call, step="values"))
-
-        total = Branch(parents=(self._stages.close(counts),), shuffle=ShuffleOptions(tasks=1))
-        return total.then(replace(finish, aggregation=distinct_counts.adding_counts(aggregation)), node.call)
+        return senders
 
     def _with_result_types(self, node: nodes.AggregateNode, branch: Branch) -> Branch:
         """Convert the results of aggregates to their declared types, in rows that have no schema to do so."""

@@ -350,6 +350,7 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     def _gather_in_chunks(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
         while chunk := list(islice(values, _CHUNK_VALUES)):
+            task().progress()
             yield self.gather(key, chunk)
 
     def gather(self, key: object, values: list[Any]) -> Partials:
