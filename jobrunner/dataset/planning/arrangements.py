@@ -21,12 +21,13 @@ from jobrunner.dataset.plan import Node, only_filters_or_projects
 from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
-# The nodes of the windows that some rows have passed: with the window if it has sorted them, and otherwise with None.
+# The nodes of the windows that some rows have passed: with the window if it has moved them, and otherwise with None.
 EarlierWindows = Mapping[Node, WindowCall | None]
 
 
 class Arrangement(Enum):
     SCATTERED = auto()
+    DIVIDED = auto()  # They have been shuffled by the partition, but several tasks may share a hot one.
     PARTITIONED = auto()  # The rows of each partition are adjacent, in one task.
     SORTED = auto()  # They are also in the window's order.
 
@@ -45,11 +46,18 @@ def arrangement_for(window: WindowCall, source: Node, plan: ResolvedPlan, earlie
                 inputs[name] = origin.expression
         keys = substitute(keys, inputs)
 
-        if (sorted_by := earlier.get(source)) is not None:
+        if (moved_by := earlier.get(source)) is not None:
             assert isinstance(keys, WindowCall)
-            return _compare(keys, sorted_by)
+            if source in plan.divided_windows:
+                return Arrangement.DIVIDED if _have_same_hash(keys, moved_by) else Arrangement.SCATTERED
+            return _compare(keys, moved_by)
         source = edge.source
     return Arrangement.SCATTERED
+
+
+def _have_same_hash(wanted: WindowCall, present: WindowCall) -> bool:
+    has_same_length = len(wanted.partition) == len(present.partition)
+    return has_same_length and all(map(is_same_expression, wanted.partition, present.partition))
 
 
 def _compare(wanted: WindowCall, present: WindowCall) -> Arrangement:

@@ -82,6 +82,9 @@ from jobrunner.dataset.type_rules import key_types, type_of
 
 Types = dict[str, pa.DataType]
 
+# Each reducer over a divided window repeats the joins of the earlier ones, so at some point a new shuffle is cheaper.
+_JOINED_EDGES_MAX = 5
+
 
 class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     """Branches that produce batches with the columns in `types`. A stable sort by `order` is still pending."""
@@ -544,19 +547,23 @@ class TablePlanner:
             )
 
         if divided and node.reducer is not None:
-            table = self._reduced_in_parts(table, as_aggregate(operators), node.call, keeps_order=is_ordered)
+            merge = as_aggregate(operators)
+            if arrangement is Arrangement.DIVIDED and _can_join_again(table):
+                table = self._reduced_in_place(table, merge, node.call)
+            else:
+                table = self._reduced_in_parts(table, merge, node.call, keeps_order=is_ordered)
+            table = replace(table, windows={node: window} if keys else {})
         elif divided:
             range_keys = sort_keys if window.name == "row_number" else order_keys
             table = self._with_positions(table) if is_ordered and range_keys else table
             table = replace(table, branches=self.ranked_in_ranges(node, table, range_keys, *operators), windows={})
         else:
-            if arrangement is Arrangement.SCATTERED:
+            is_scattered = arrangement in (Arrangement.SCATTERED, Arrangement.DIVIDED)
+            if is_scattered:
                 if node in self._plan.rank_bounds:
                     table = table.then(DropHighRanks(operators[0], sort_keys, self._plan.rank_bounds[node]))
                 table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered)
-            if arrangement is Arrangement.SCATTERED or (
-                arrangement is Arrangement.PARTITIONED and node.reducer is None
-            ):
+            if is_scattered or (arrangement is Arrangement.PARTITIONED and node.reducer is None):
                 table = replace(table.then(Sort(sort_keys)) if sort_keys else table, windows={node: window})
             table = table.then(operators[0], node.call)
 
@@ -576,19 +583,30 @@ class TablePlanner:
         else:
             whole, narrow = self._read_twice(table.branches, merge.grouping.columns)
 
-        totals_call = replace(call, step="totals")
-        folded = TypedBranches(narrow, {}).then(FoldPartitions(merge.grouping), totals_call)
-        merged = self.shuffled(folded, keys, totals_call).then(merge, totals_call)
-        totals = TypedBranches([merged], {result.name: result.type for result in merge.results})
+        totals = self._totals(narrow, merge, call)
         joined = self.with_totals(TypedBranches(whole, table.types), totals, keys, call)
-        return replace(table, branches=joined, windows={})
+        return replace(table, branches=joined)
+
+    def _reduced_in_place(self, table: TypedBranches, merge: MergeGroups, call: CallSite) -> TypedBranches:
+        """Compute further reducers for the result of `_reduced_in_parts`, without shuffling its rows again.
+
+        The rows are computed twice from their shuffle: for the new totals, and for the join with those.
+        """
+        totals = self._totals(table.branches, merge, call)
+        return replace(table, branches=self.with_totals(table, totals, merge.grouping.keys, call))
+
+    def _totals(self, branches: Sequence[Branch], merge: MergeGroups, call: CallSite) -> TypedBranches:
+        totals_call = replace(call, step="totals")
+        folded = TypedBranches(branches, {}).then(FoldPartitions(merge.grouping), totals_call)
+        merged = self.shuffled(folded, merge.grouping.keys, totals_call).then(merge, totals_call)
+        return TypedBranches([merged], {result.name: result.type for result in merge.results})
 
     def with_totals(
         self, table: TypedBranches, totals: TypedBranches, keys: tuple[str, ...], call: CallSite
     ) -> list[Branch]:
         """Give each row the columns of the one row of `totals` with its key.
 
-        With keys, `table` must be a `divisible_shuffle` by them. Without, its rows stay in place.
+        With keys, `table` must continue a `divisible_shuffle` by them. Without, its rows stay in place.
         """
         if not keys:
             stored = self._stages.close_all(totals.branches, StoreBatches())
@@ -598,7 +616,8 @@ class TablePlanner:
         (rows,) = table.branches
         parents = rows.parents + self._stages.close_all(totals.branches, ByHash(keys))
         join = HashJoin("left", keys, keys, pa.schema(table.types), pa.schema(totals.types), nulls_match=True)
-        return [replace(rows, parents=parents).then(ShuffleJoin(join, len(rows.parents)), call)]
+        shuffle_join = ShuffleJoin(join, len(rows.parents), left_operators=rows.operators)
+        return [replace(rows, parents=parents, operators=()).then(shuffle_join, call)]
 
     def ranked_in_ranges(
         self, node: nodes.WindowNode, table: TypedBranches, keys: tuple[SortKey, ...], ranking: WindowOperator
@@ -851,6 +870,12 @@ def _known_bytes(table: TypedBranches) -> int:
         if size := branch.scan(columns).size:
             total += size.bytes
     return total
+
+
+def _can_join_again(table: TypedBranches) -> bool:
+    """Return whether the stage that has joined rows with their totals is still open, and can take more totals."""
+    (branch,) = table.branches
+    return branch.shuffle is not None and len(branch.parents) < _JOINED_EDGES_MAX
 
 
 def _all_not_null(names: Sequence[str]) -> Expression:

@@ -68,16 +68,11 @@ def divide_windows(plan: ResolvedPlan) -> ResolvedPlan:
     consumers = _consumers(plan)
     divided = dict[Node, Sequence[WindowNode]]()
     used = dict(plan.used)
-    for partition, windows in by_partition.items():
+    for windows in by_partition.values():
         if not all(_is_divisible(node) and node not in plan.rank_bounds for node in windows):
             continue
 
-        # Each run would shuffle the rows again, whereas whole partitions need only one shuffle.
-        runs = _runs(plan, windows, consumers)
-        if partition and len(runs) > 1 and plan.is_typed(*windows):
-            continue
-
-        for run in runs:
+        for run in _runs(plan, windows, consumers):
             (source,) = run[0].inputs
             if not estimates.has_few_rows(source):
                 # The last node computes the whole run, so the others only pass on its input.

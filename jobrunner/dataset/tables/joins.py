@@ -11,6 +11,7 @@ Source: Kitsuregawa, Tanaka and Moto-oka, Application of Hash to Data Base Machi
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -29,7 +30,7 @@ from jobrunner.data.columns.arrow import (
     validity,
 )
 from jobrunner.dataset.expressions.arrays import is_true
-from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.operators import OnBatches, Operator, chained
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.plan import How
 from jobrunner.dataset.tables.batches import (
@@ -47,7 +48,14 @@ from jobrunner.dataset.tables.batches import (
     where,
     with_columns,
 )
-from jobrunner.dataset.tables.exchange import LEVELS_MAX, EdgeBatches, broadcast, bucket_count, spill_buckets
+from jobrunner.dataset.tables.exchange import (
+    LEVELS_MAX,
+    EdgeBatches,
+    LoadBatches,
+    broadcast,
+    bucket_count,
+    spill_buckets,
+)
 from jobrunner.dataset.tables.keys import Codes, comparable, fingerprints, multiplicative_hash, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.system.imports import pc
@@ -330,7 +338,7 @@ def _left_only(spec: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> Iterat
         yield with_columns(unmatched, nulls_of(spec.right, len(unmatched)))
 
 
-def _join_in_chunks(spec: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _join_in_chunks(spec: HashJoin, left: Iterable[pa.RecordBatch], right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join with a right side that does not fit in memory, chunk by chunk. A bitmap tracks the matched left rows."""
     matched_bits: dict[int, Bytes] = {}  # By left batch.
     for chunk, _ in chunks(right, task().buffer_bytes // 2):
@@ -396,19 +404,25 @@ class ShuffleJoin(Operator, frozen=True):
 
     spec: HashJoin
     left_edges: int
+    left_operators: tuple[Operator, ...] = ()  # If any, they compute the left side from its edges, and keep its keys.
 
     takes = "stored"  # One re-readable StoredBatches for each edge.
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
         edges = list(items)
-        return self._join(EdgeBatches(edges[: self.left_edges]), EdgeBatches(edges[self.left_edges :]), level=0)
+        left_edges = iter(edges[: self.left_edges])
+        left: Iterator[Any] = chained(self.left_operators or [LoadBatches()], left_edges, "stored", hook_calls=[])
+        return self._join(left, EdgeBatches(edges[self.left_edges :]), level=0)
 
-    def _join(self, left: StoredBatches, right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
+    def _join(self, left: Iterable[pa.RecordBatch], right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
+        """Read `left` once. Only at the last level, where it is a spilled bucket, is it read repeatedly."""
         spec = self.spec
         # Leave room for the index, which may be larger than the rows.
         bytes_max = task().buffer_bytes // 2
-        if fits_in_memory(right):
+        # A join among the left operators may be using the spare memory.
+        may_use_spare_memory = not self.left_operators
+        if right.bytes <= bytes_max or (may_use_spare_memory and fits_in_memory(right)):
             yield from _join_in_memory(spec, left, concatenated(list(right)) if right.rows else None)
             return
         if level == LEVELS_MAX:
