@@ -13,7 +13,16 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.dataset.expressions.tree import RANKS, Call, Column, Expression, Literal, conjuncts, is_same_expression
+from jobrunner.dataset.expressions.tree import (
+    RANKS,
+    Call,
+    Column,
+    Expression,
+    Literal,
+    conjuncts,
+    disjuncts,
+    is_same_expression,
+)
 from jobrunner.dataset.nodes import AggregateNode, WindowNode
 from jobrunner.dataset.plan import Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.estimates import Estimates
@@ -42,8 +51,8 @@ def _rank_bounds(plan: ResolvedPlan, window: WindowNode, consumers: Mapping[Node
             return
 
         (edge,) = plan.edges(node)
-        for condition in conjuncts(edge.use.condition) if edge.use.condition is not None else ():
-            yield from _upper_bounds(condition, names)
+        if edge.use.condition is not None:
+            yield from _upper_bounds(edge.use.condition, names)
 
         origins = {name: edge.lineage.origin(name) for name in {*names, *edge.lineage.named}}
         names = {name for name, origin in origins.items() if origin is not None and origin.column in names}
@@ -51,6 +60,15 @@ def _rank_bounds(plan: ResolvedPlan, window: WindowNode, consumers: Mapping[Node
 
 def _upper_bounds(condition: Expression, names: set[str]) -> Iterator[int]:
     match condition:
+        case Call(name="&"):
+            for term in conjuncts(condition):
+                yield from _upper_bounds(term, names)
+        case Call(name="|"):
+            bounds = [list(_upper_bounds(term, names)) for term in disjuncts(condition)]
+            if all(bounds):
+                yield max(map(min, bounds))
+        case Call(name=">" | ">=" | "==", operands=(Literal(value=int(bound)), Column(name=name))) if name in names:
+            yield bound
         case Call(name="<" | "<=" | "==", operands=(Column(name=name), Literal(value=int(bound)))) if name in names:
             yield bound
         case Call(name="is_in", operands=(Column(name=name),), options={"other": values}) if name in names:
