@@ -3,6 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator
+from decimal import Decimal
 from pathlib import Path
 from unittest import mock
 
@@ -20,24 +21,72 @@ from jobrunner.dataset.tables import windows
 
 Step = Callable[[jr.Dataset], jr.Dataset]
 
+PLAIN_RULES = [rule for rule in optimizer.RULES if rule.__module__ != skew.__name__]
 SCHEMA = pa.schema({"id": "int64", "key": "string", "x": "float64", "n": "int64"})
 ROWS = st.tuples(
     st.sampled_from(["hot", "hot", "hot", "", None]),
     st.sampled_from([None, math.nan, 0.0, 1.5, -2.0]),
     st.sampled_from([None, 1, 2, 3]),
 )
+
+
+class Digits(jr.Aggregate):
+    """The values as text, in their order."""
+
+    def start(self, value: object) -> str:
+        return str(value)
+
+    def merge(self, left: str, right: str) -> str:
+        return left + right
+
+
+def z_score(rows: jr.Dataset) -> jr.Dataset:
+    centered = rows.with_columns(gap=c("n") * 4 - jr.Max("n").over("key"))
+    return centered.with_columns(z=c("gap") / jr.Mean(c("gap") * c("gap")).over("key").sqrt())
+
+
+def repeated_totals(rows: jr.Dataset) -> jr.Dataset:
+    for _ in range(6):
+        rows = rows.with_columns(n=jr.Sum("n").over("x") % 7 + c("id"))
+    return rows
+
+
 STEPS: dict[str, Step] = {
     "total": lambda rows: rows.with_columns(total=jr.Sum("n").over(), rows=jr.Count().over()),
     "totals by key": lambda rows: rows.with_columns(mean=jr.Mean("x").over("key"), low=jr.Min("n").over("key")),
     "totals by two keys": lambda rows: rows.filter(jr.Count("n").over("key", "x") > 1),
     "unused total": lambda rows: rows.select(a=jr.Max("key").over("x"), b=jr.Count().over("x")).drop("b"),
     "nested totals": lambda rows: rows.with_columns(gap=jr.Max(c("n") - jr.Min("n").over()).over()),
+    "totals in two calls": lambda rows: rows.with_columns(a=jr.Sum("n").over("x")).with_columns(
+        b=jr.Max("id").over("x")
+    ),
+    "z-score": z_score,
+    "repeated totals": repeated_totals,
+    "filter between totals": lambda rows: rows.filter(c("n") < jr.Max("n").over(c("id") % 3, "key")).with_columns(
+        left=jr.Count().over(c("id") % 3, "key")
+    ),
+    "totals by swapped keys": lambda rows: rows.with_columns(a=jr.Count().over("key", "x")).with_columns(
+        b=jr.Sum("a").over("x", "key")
+    ),
+    "totals by a changed key": lambda rows: rows.with_columns(n=jr.Count().over("n") % 2).with_columns(
+        b=jr.Count().over("n")
+    ),
+    "shift by a renamed key": lambda rows: (
+        rows.with_columns(a=jr.Count().over("key")).rename({"key": "k"}).with_columns(b=c("id").shift().over("k"))
+    ),
+    "shared totals": lambda rows: (first := rows.with_columns(a=jr.Count().over("key"))).union(
+        first.with_columns(a=jr.Sum("a").over("key"))
+    ),
     "row number": lambda rows: rows.with_columns(place=jr.row_number().over(order_by=["x", "key"], descending=True)),
     "position": lambda rows: rows.with_columns(place=jr.row_number().over()),
     "rank": lambda rows: rows.with_columns(place=jr.rank().over(order_by="x")),
     "top rows": lambda rows: rows.with_columns(r=jr.row_number().over("key", order_by="x")).filter(c("r") <= 2),
     "first rows": lambda rows: rows.filter(jr.row_number().over().is_in([1, 3])),
     "top ranks": lambda rows: rows.filter(jr.rank().over("x", order_by="n", descending=True) < 3),
+    "either rank": lambda rows: rows.with_columns(r=jr.rank().over("key", order_by="x")).filter(
+        (c("r") == 4) | (jr.lit(2) > c("r"))
+    ),
+    "rank or value": lambda rows: rows.filter((jr.row_number().over("key", order_by="x") == 1) | (c("n") == 2)),
     "second rank": lambda rows: rows.filter(jr.dense_rank().over("key", order_by="x") == 2),
     "rank and total": lambda rows: rows.select(r=jr.rank().over("key", order_by="x"), m=jr.Count().over("key")).filter(
         c("r") == 1
@@ -50,6 +99,14 @@ STEPS: dict[str, Step] = {
         a=jr.CountDistinct("x"), ids=jr.Collect("id"), b=jr.CountDistinct("key")
     ),
     "distinct by key": lambda rows: rows.groupby("x").aggregate(keys=jr.CountDistinct("key"), rows=jr.Count()),
+    "distinct by two keys": lambda rows: rows.groupby(["key", "x"]).aggregate(
+        a=jr.CountDistinct("n"), b=jr.CountDistinct("n"), whole=jr.CountDistinct()
+    ),
+    "distinct among few groups": lambda rows: rows.groupby("key").aggregate(values=jr.CountDistinct("x")),
+    "distinct in small groups": lambda rows: rows.groupby("id").aggregate(values=jr.CountDistinct("n")),
+    "distinct beside a user's aggregate": lambda rows: rows.groupby("key").aggregate(
+        ids=Digits("id"), values=jr.CountDistinct("x")
+    ),
     "distinct among others": lambda rows: rows.groupby("key").aggregate(
         a=jr.CountDistinct("x"),
         b=jr.CountDistinct("n"),
@@ -82,8 +139,6 @@ def source(kind: str, values: list[tuple[object, ...]], directory: Path) -> jr.D
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.long
 def test_divided_plan_equals_plain_plan(tmp_path: Path, step: str, kind: str, examples: int) -> None:
-    plain_rules = [rule for rule in optimizer.RULES if rule.__module__ != skew.__name__]
-
     @settings(max_examples=examples, deadline=None)
     @given(st.lists(ROWS, min_size=20, max_size=60), st.sampled_from(["plain", "sorted", "doubled", "empty"]))
     def check(values: list[tuple[object, ...]], start: str) -> None:
@@ -92,11 +147,26 @@ def test_divided_plan_equals_plain_plan(tmp_path: Path, step: str, kind: str, ex
         result = STEPS[step](starts.get(start, rows))
 
         divided = result.to_arrow(inline=True, mappers=3, reducers=3)
-        with mock.patch.object(optimizer, "RULES", plain_rules):
+        with mock.patch.object(optimizer, "RULES", PLAIN_RULES):
             plain = result.to_arrow(inline=True)
         assert (divided.schema, repr(divided.to_pylist())) == (plain.schema, repr(plain.to_pylist()))
 
     check()
+
+
+EQUAL_KEYS = st.sampled_from([1, 1.0, True, Decimal(1), 0, -0.0, "1", None, math.nan, float("nan"), (1, 2), (1.0, 2)])
+
+
+@pytest.mark.long
+@settings(max_examples=10, deadline=None)
+@given(st.lists(st.tuples(EQUAL_KEYS, EQUAL_KEYS | st.sampled_from([[1], {"a": 1}, {"a": 1.0}])), max_size=60))
+def test_divided_distinct_count_compares_values_of_mixed_types(pairs: list[tuple[object, object]]) -> None:
+    rows = jr.from_items([{"key": key, "value": value} for key, value in pairs])
+    result = rows.groupby("key").aggregate(values=jr.CountDistinct("value"), first=jr.First("value"))
+
+    divided = result.collect(inline=True, mappers=3, reducers=3)
+    with mock.patch.object(optimizer, "RULES", PLAIN_RULES):
+        assert repr(divided) == repr(result.collect(inline=True))
 
 
 def task_number(value: object) -> int:
@@ -123,12 +193,22 @@ def test_no_task_gets_most_rows(tmp_path: Path, step: Step, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["table", "records"])
-@pytest.mark.parametrize("step", ["top rows", "distinct"])
+@pytest.mark.parametrize("step", ["top rows", "either rank", "distinct", "distinct among few groups"])
 def test_last_shuffle_has_few_rows(tmp_path: Path, step: str, kind: str) -> None:
     rows = source(kind, [("hot", math.sqrt(number), 1) for number in range(8_000)], tmp_path)
     stages = STEPS[step](rows).write_parquet(tmp_path / "out", inline=True, slots=4, mappers=4).status.stages
     parents = {edge.source for edge in stages[-1].edges}
     assert 0 < sum(stage.bytes for stage in stages if stage.name in parents) < 16_000
+
+
+def test_reducers_in_several_calls_divide_one_shuffle_of_the_rows(tmp_path: Path) -> None:
+    rows = source("table", [("hot", math.sqrt(number), 1) for number in range(8_000)], tmp_path)
+    result = z_score(rows).with_columns(task=jr.apply(task_number, "id", type="int64"))
+    stages = result.write_parquet(tmp_path / "out", inline=True, slots=8, mappers=8).status.stages
+    assert sum(stage.bytes > 16_000 for stage in stages[:-1]) == 1
+
+    tasks = Counter(row["task"] for row in jr.open_output(tmp_path / "out"))
+    assert max(tasks.values()) <= 4_000
 
 
 def counted(value: int) -> int:
@@ -143,9 +223,29 @@ def test_functions_are_called_once_for_each_row(tmp_path: Path, kind: str) -> No
     for result in (
         rows.with_columns(total=jr.Sum(value).over("key")),
         rows.with_columns(place=jr.row_number().over(order_by=value)),
+        rows.with_columns(a=jr.Sum(value).over("key")).with_columns(b=jr.Max("a").over("key")),
+        rows.with_columns(a=jr.Sum("n").over("key")).with_columns(n=value).with_columns(b=jr.Max("n").over("key")),
         rows.aggregate(values=jr.CountDistinct(value)),
+        rows.groupby("key").aggregate(values=jr.CountDistinct(value), ids=Digits("id")),
     ):
         assert result.write_parquet(tmp_path / "out", inline=True, mode="overwrite").counters["calls"] == 100
+
+
+@pytest.mark.parametrize("count", [1, 100], ids=["in the reduce task", "in the map task"])
+def test_error_beside_a_distinct_count_names_the_group(count: int) -> None:
+    class Failing(Digits):
+        def start(self, value: object) -> str:
+            raise KeyError(value)
+
+    groups = jr.from_items([{"key": "hot", "n": 1}] * count).groupby("key")
+    with pytest.raises(Exception, match="at key 'hot'"):
+        groups.aggregate(values=jr.CountDistinct("n"), text=Failing("n")).collect(inline=True)
+
+
+def test_distinct_count_names_a_value_that_it_cannot_compare() -> None:
+    groups = jr.from_items([{"key": "hot", "n": 1j}]).groupby("key")
+    with pytest.raises(Exception, match=r"values=CountDistinct\('n'\) cannot take 1j .* in the group 'hot'"):
+        groups.aggregate(values=jr.CountDistinct("n")).collect(inline=True)
 
 
 def test_reducer_beside_a_distinct_count_sees_each_state_of_a_reused_list() -> None:
