@@ -5,10 +5,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from jobrunner.dataset.expressions.tree import (
+    RANKS,
     Call,
     Column,
     Expression,
     WindowCall,
+    functions_in,
     operands_of,
     windows_in,
     with_replaced_nodes,
@@ -28,6 +30,8 @@ class WindowColumns:
 
         # As parts of one tree, the expressions still share their common nodes afterwards.
         tree: Expression = Call("all", tuple(expressions))
+        if any(window.name in ("row_number", *RANKS) for window in windows_in(tree)):
+            tree = self._without_plain_calls(tree)
         while windows := windows_in(tree):
             tree = self._without_innermost(tree, windows)
         self.expressions = operands_of(tree)
@@ -36,6 +40,24 @@ class WindowColumns:
         if not self._names:
             return node
         return ProjectNode(self._call, (node,), Projection(dropped=tuple(self._names)))
+
+    def _without_plain_calls(self, tree: Expression) -> Expression:
+        """Compute the expressions that need no window first.
+
+        A filter on a rank can then drop rows before the shuffle, without hiding an error in those expressions.
+        """
+        computed: dict[str, Expression] = {}
+        columns: dict[int, Expression] = {}
+        for expression in operands_of(tree):
+            if isinstance(expression, Call) and not windows_in(expression) and not functions_in(expression):
+                name = f"{expression.name}() #{len(self._names) + 1}"
+                self._names.append(name)
+                computed[name] = expression
+                columns[id(expression)] = Column(name)
+
+        if computed:
+            self.node = ProjectNode(self._call, (self.node,), Projection(computed))
+        return Call("all", tuple(columns.get(id(expression), expression) for expression in operands_of(tree)))
 
     def _without_innermost(self, tree: Expression, windows: Sequence[Call]) -> Expression:
         innermost = []

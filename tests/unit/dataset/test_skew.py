@@ -81,6 +81,9 @@ STEPS: dict[str, Step] = {
     "position": lambda rows: rows.with_columns(place=jr.row_number().over()),
     "rank": lambda rows: rows.with_columns(place=jr.rank().over(order_by="x")),
     "top rows": lambda rows: rows.with_columns(r=jr.row_number().over("key", order_by="x")).filter(c("r") <= 2),
+    "top rows beside a product": lambda rows: rows.with_columns(
+        r=jr.row_number().over("key", order_by="x"), x=c("n") * 2
+    ).filter(c("r") <= 2),
     "first rows": lambda rows: rows.filter(jr.row_number().over().is_in([1, 3])),
     "top ranks": lambda rows: rows.filter(jr.rank().over("x", order_by="n", descending=True) < 3),
     "either rank": lambda rows: rows.with_columns(r=jr.rank().over("key", order_by="x")).filter(
@@ -193,12 +196,22 @@ def test_no_task_gets_most_rows(tmp_path: Path, step: Step, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["table", "records"])
-@pytest.mark.parametrize("step", ["top rows", "either rank", "distinct", "distinct among few groups"])
+@pytest.mark.parametrize(
+    "step", ["top rows", "top rows beside a product", "either rank", "distinct", "distinct among few groups"]
+)
 def test_last_shuffle_has_few_rows(tmp_path: Path, step: str, kind: str) -> None:
     rows = source(kind, [("hot", math.sqrt(number), 1) for number in range(8_000)], tmp_path)
     stages = STEPS[step](rows).write_parquet(tmp_path / "out", inline=True, slots=4, mappers=4).status.stages
     parents = {edge.source for edge in stages[-1].edges}
     assert 0 < sum(stage.bytes for stage in stages if stage.name in parents) < 16_000
+
+
+@pytest.mark.parametrize("kind", ["table", "records"])
+def test_expression_beside_a_rank_fails_for_a_row_that_is_filtered_out(tmp_path: Path, kind: str) -> None:
+    rows = source(kind, [("hot", float(number), 50 - number) for number in range(100)], tmp_path)
+    ranked = rows.select("id", r=jr.row_number().over("key", order_by="x"), share=100 // c("n"))
+    with pytest.raises(jr.JobrunnerError, match="by zero"):
+        ranked.filter(c("r") <= 2).collect(inline=True)
 
 
 def test_reducers_in_several_calls_divide_one_shuffle_of_the_rows(tmp_path: Path) -> None:
