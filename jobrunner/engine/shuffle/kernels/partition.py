@@ -60,11 +60,15 @@ def hash_column(column: pa.Array) -> Words:
     if len(column) == 0:
         return np.empty(0, np.uint64)
     starts, lengths, padded, words = row_words(column)
+    starts = starts.astype(np.intp)  # NumPy would otherwise convert them for each word.
     hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _GAMMA)
     offset = 0
+    shortest = int(lengths.min())
     # Every row still has bytes at this offset.
-    while offset < lengths.min() <= _LONG_ROW_BYTES:
-        word = words[starts + offset] & _MASK[np.minimum(lengths - offset, 8)]
+    while offset < shortest <= _LONG_ROW_BYTES:
+        word = words[offset:][starts]
+        if offset + 8 > shortest:
+            word &= _MASK[np.minimum(lengths - offset, 8)]
         hashes = mix((hashes ^ word) * _GAMMA)
         offset += 8
     rows = np.flatnonzero((offset < lengths) & (lengths <= _LONG_ROW_BYTES))
