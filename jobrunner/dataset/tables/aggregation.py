@@ -392,10 +392,13 @@ class ByKeyAndValue(Partitioner, frozen=True):
 # --- the reduce side -------------------------------------------------------------------------------------------------
 
 
-def _merge_partials(
+def _complete_groups(
     partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
-    """Fold partial results, and yield each group once. `source` only provides an upper bound on their size."""
+    """Yield batches that each have all partial results of their groups. Only what exceeds the memory is folded.
+
+    `source` only provides an upper bound on their size.
+    """
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)
@@ -403,17 +406,22 @@ def _merge_partials(
         # Spill into buckets by key hash, and fold each one recursively.
         buckets = bucket_count(source.bytes, bytes_max)
         for bucket in spill_buckets(partials, grouping.keys, buckets=buckets, level=level):
-            yield from _merge_partials(bucket, grouping, bucket, level + 1)
+            yield from _complete_groups(bucket, grouping, bucket, level + 1)
         return
     folded: list[pa.RecordBatch] = []
-    for chunk, _ in chunks(partials, bytes_max):
-        folded = [grouping.merge(concatenated([*folded, chunk]))]
-    yield from folded
+    for chunk, is_last in chunks(partials, bytes_max):
+        if is_last:
+            yield concatenated([*folded, chunk])
+        else:
+            folded = [grouping.merge(concatenated([*folded, chunk]))]
 
 
 def _distinct_counts(stored: StoredBatches, grouping: GroupingSpec, state: StateColumn) -> Iterator[pa.RecordBatch]:
     """Yield keys, with numbers of distinct values in place of the values. A key may have several, which add up."""
-    for distinct in _merge_partials(_values_of(stored, state), grouping.value_grouping(state), stored):
+    by_value = grouping.value_grouping(state)
+    for values in _complete_groups(_values_of(stored, state), by_value, stored):
+        # The values themselves may be long, and are not needed any more.
+        distinct = take(select_columns(values, grouping.keys), groups_of(values, by_value.keys).first_rows)
         groups = groups_of(distinct, grouping.keys)
         keys = take(select_columns(distinct, grouping.keys), groups.first_rows)
         yield with_columns(keys, {state.values_name: folding.count(None, groups)})
@@ -463,7 +471,7 @@ class MergeGroups(Operator, frozen=True):
         for state in value_states:
             partials = chain(partials, self._from_values(stored, state))
         is_empty = True
-        for groups in _merge_partials(partials, self.grouping, stored):
+        for groups in map(self.grouping.merge, _complete_groups(partials, self.grouping, stored)):
             is_empty = False
             yield self._result_rows(groups)
         if is_empty and not self.grouping.keys and self.results:
