@@ -560,9 +560,11 @@ class TablePlanner:
         else:
             is_scattered = arrangement in (Arrangement.SCATTERED, Arrangement.DIVIDED)
             if is_scattered:
+                # If all groups are small, a bound on their ranks drops no rows.
+                input_bytes = _known_bytes(table)
                 if node in self._plan.rank_bounds:
                     table = table.then(DropHighRanks(operators[0], sort_keys, self._plan.rank_bounds[node]))
-                table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered)
+                table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered, input_bytes=input_bytes)
             if is_scattered or (arrangement is Arrangement.PARTITIONED and node.reducer is None):
                 table = replace(table.then(Sort(sort_keys)) if sort_keys else table, windows={node: window})
             table = table.then(operators[0], node.call)
@@ -632,10 +634,10 @@ class TablePlanner:
         return self._stages.numbered(merged, lambda _, edge, index: ContinueRanks(edge, index, ranking), node.call)
 
     def _in_partitions(
-        self, table: TypedBranches, keys: Sequence[str], call: CallSite, *, keeps_order: bool
+        self, table: TypedBranches, keys: Sequence[str], call: CallSite, *, keeps_order: bool, input_bytes: int
     ) -> TypedBranches:
         """Bring all rows with equal keys to one task. With `keeps_order`, the pending sort can undo that."""
-        shuffle = ShuffleOptions(input_bytes=_known_bytes(table))
+        shuffle = ShuffleOptions(input_bytes=input_bytes)
         if keeps_order:
             table = self._with_positions(table)
 

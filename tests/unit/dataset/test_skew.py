@@ -214,6 +214,20 @@ def test_expression_beside_a_rank_fails_for_a_row_that_is_filtered_out(tmp_path:
         ranked.filter(c("r") <= 2).collect(inline=True)
 
 
+def test_bound_on_ranks_keeps_the_tasks_that_small_groups_need(tmp_path: Path) -> None:
+    rows = source("table", [(f"{number:0100}", 1.0, 1) for number in range(30_000)], tmp_path)
+    ranked = rows.with_columns(r=jr.rank().over("key", order_by="x"))
+    settings = {"shuffle.buffer_bytes_max": 1 << 20}
+
+    tasks = []
+    for result in (ranked, ranked.filter(c("r") <= 3)):
+        status = result.write_parquet(
+            tmp_path / "out", inline=True, slots=2, mode="overwrite", settings=settings
+        ).status
+        tasks.append(status.stages[-1].tasks)
+    assert tasks[0] == tasks[1] > 2
+
+
 def test_reducers_in_several_calls_divide_one_shuffle_of_the_rows(tmp_path: Path) -> None:
     rows = source("table", [("hot", math.sqrt(number), 1) for number in range(8_000)], tmp_path)
     result = z_score(rows).with_columns(task=jr.apply(task_number, "id", type="int64"))
