@@ -31,6 +31,15 @@ class DividedPipeline:
                 raise jr.NonRetryableError("broken")
             return batch
 
+        class Total(jr.Aggregate):
+            result_type = "int64"
+
+            def start(self, value: int) -> int:
+                return value
+
+            def merge(self, left: int, right: int) -> int:
+                return left + right
+
         ids = np.arange(_ROWS)
         table = pa.table({"id": ids, "key": pa.array(ids % 4, mask=ids % 4 < 3), "tie": ids % 2})
         pq.write_table(table, home / "rows.parquet", row_group_size=20_000)
@@ -40,7 +49,9 @@ class DividedPipeline:
         firsts = rows.filter(jr.row_number().over("tie", order_by="id") == 1).select("tie", first=c("id"))
         numbered = rows.with_columns(place=jr.row_number().over(order_by="tie"))
         sized = numbered.with_columns(size=jr.Count().over("key"))
-        joined = sized.join(firsts, on="tie").join(counts, on="key", how="left", broadcast=False)
+        squared = sized.with_columns(square=jr.Sum("size").over("key"))
+        ties = rows.groupby("tie").aggregate(ids=jr.CountDistinct("id"), total=Total("tie"))
+        joined = squared.join(firsts, on="tie").join(ties, on="tie").join(counts, on="key", how="left", broadcast=False)
         self.dataset = joined.map_batches(hold)
 
     def check(self) -> None:
@@ -48,5 +59,8 @@ class DividedPipeline:
         assert found["id"] == [*range(0, _ROWS, 2), *range(1, _ROWS, 2)]
         assert found["place"] == list(range(1, _ROWS + 1))
         assert found["first"] == found["tie"]
+        assert found["square"] == [size * size for size in found["size"]]
+        ties = set(zip(found["tie"], found["ids"], found["total"], strict=True))
+        assert ties == {(0, _ROWS // 2, 0), (1, _ROWS // 2, _ROWS // 2)}
         groups = set(zip(found["key"], found["size"], found["values"], strict=True))
         assert groups == {(3, _ROWS // 4, _ROWS // 4), (None, 3 * _ROWS // 4, None)}
