@@ -23,11 +23,15 @@ class DividedPipeline:
         self.output = home / "out"
 
         def hold(batch: pa.RecordBatch) -> pa.RecordBatch:
+            failure_mark = home / f"{jr.task().job} failed"
             while not gate.exists():
-                waiting.touch()
+                # The other tasks of a failed job may still run after the test has closed the gate for the next one.
+                if not failure_mark.exists():
+                    waiting.touch()
                 jr.task().progress()
                 time.sleep(0.02)
             if broken.exists():
+                failure_mark.touch()
                 raise jr.NonRetryableError("broken")
             return batch
 
