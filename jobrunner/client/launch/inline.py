@@ -193,7 +193,7 @@ class LocalJob(LocalTasks):
 
         # If the next check fails, no single task can be blamed.
         self.attempt = None
-        self._isolation.check_large_objects()
+        self._isolation.check_remaining()
 
 
 def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
@@ -270,7 +270,7 @@ def _isolate_sampling(job: JobGraph) -> Iterator[None]:
     isolation = Isolation(CapturedGlobals([source.map for source in job.sources], job.module))
     with isolation.task():
         yield
-    isolation.check_large_objects()
+    isolation.check_remaining()
 
 
 def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError | None:

@@ -67,7 +67,7 @@ def _origin(error: Any) -> str:
 @contextmanager
 def _without_unrelated_work() -> Iterator[None]:
     """Skip what takes much of a tiny job's time and cannot change its rows. The tests call `compare` without this."""
-    no_isolation = SimpleNamespace(task=nullcontext, check_large_objects=_nothing)
+    no_isolation = SimpleNamespace(task=nullcontext, check_remaining=_nothing)
     with (
         mock.patch("os.fsync", _nothing),
         mock.patch("jobrunner.engine.shipping.packing.pickling.refuse_table_writes", _nothing),

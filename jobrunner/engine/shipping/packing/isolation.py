@@ -14,7 +14,7 @@ import gc
 import os
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from types import FunctionType, ModuleType
@@ -33,6 +33,10 @@ from jobrunner.support.errors import SpecError
 
 # Comparing a larger value after each task could take longer than the task.
 _LARGE_BYTES = 1 << 20
+
+# Once this much has been compared, all values wait for the end of the run. A job with a function for each of its many
+# sources would otherwise take quadratic time.
+_COMPARED_BYTES_MAX = 4 << 20
 
 # Each remembered run keeps its values alive.
 _FAILED_RUNS_MAX = 100
@@ -60,7 +64,7 @@ class _TrackedObject(msgspec.Struct, frozen=True):
     description: str
     value: object
     fingerprint: bytes
-    is_large: bool
+    size: int  # In bytes.
 
 
 class _CacheState(msgspec.Struct, frozen=True):
@@ -82,6 +86,7 @@ class Isolation(Fingerprinter):
         self._cached_properties: dict[type, list[str]] = {}
         self._rebound: list[_Variable] = []  # The variables that a failed run has assigned, with their new values.
         self._changed: list[_TrackedObject] = []
+        self._compared_bytes = 0
 
         owners = _owners_of(snapshot)
         names = [name for name in snapshot.names if not name.startswith("__")]
@@ -95,24 +100,26 @@ class Isolation(Fingerprinter):
         self._tracked = []
         for description, value in tracked.values():
             fingerprint = self._shallow_fingerprint(value)
-            self._tracked.append(_TrackedObject(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
+            self._tracked.append(_TrackedObject(description, value, fingerprint, size=self.size))
         self._is_finding_caches = False
         self._caches = {function: self._cache_state(function) for function in self._cached_functions}
 
     @contextmanager
     def task(self) -> Iterator[None]:
-        """Run one task in the block. Raises SpecError if it changes state. Large objects are checked later."""
+        """Run one task in the block. Raises SpecError if it changes state. `check_remaining` completes the check."""
         with self._remembering_changes():
             with self.process():
                 yield
             for variable in self._rebound_variables():
                 raise _state_change_error(_describe(variable))
-            self._check_contents(large=False)
+            if self._compared_bytes <= _COMPARED_BYTES_MAX:
+                self._check_contents(tracked for tracked in self._tracked if tracked.size <= _LARGE_BYTES)
 
-    def check_large_objects(self) -> None:
-        """Raise SpecError if any task has changed a large object. Call this before the result is used."""
+    def check_remaining(self) -> None:
+        """Raise SpecError for a change that was too costly to seek after each task. Call this before using a result."""
         with self._remembering_changes():
-            self._check_contents(large=True)
+            checks_all = self._compared_bytes > _COMPARED_BYTES_MAX
+            self._check_contents(tracked for tracked in self._tracked if checks_all or tracked.size > _LARGE_BYTES)
 
     def leftover_in(self, snapshot: CapturedGlobals) -> str | None:
         """Describe a change that this run's tasks left behind and that another job would see, or return None."""
@@ -186,9 +193,10 @@ class Isolation(Fingerprinter):
             else:
                 self._imported.add(name)
 
-    def _check_contents(self, *, large: bool) -> None:
-        for tracked in self._tracked:
-            if tracked.is_large == large and self._has_changed(tracked):
+    def _check_contents(self, objects: Iterable[_TrackedObject]) -> None:
+        for tracked in objects:
+            self._compared_bytes += tracked.size
+            if self._has_changed(tracked):
                 raise _state_change_error(tracked.description)
 
     def _has_changed(self, tracked: _TrackedObject) -> bool:

@@ -290,3 +290,19 @@ def test_attribute_with_a_computed_name_is_refused() -> None:
 
     with pytest.raises(SpecError, match=r"a task changed attribute 'apple' of class .*Seen"):
         run_inline(Job(map=count), ["apple", "apple"])
+
+
+def test_change_is_found_after_the_comparisons_have_become_too_costly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(isolation, "_COMPARED_BYTES_MAX", 1)
+    seen = []
+
+    def note_later_numbers(number: int) -> int:
+        if number >= 2:
+            seen.append(number)
+        return number
+
+    with pytest.raises(TaskError, match="a task changed closure variable 'seen'"):
+        from_items(range(4)).map(note_later_numbers).collect(inline=True, mappers=4)
+
+    # Only the end of the run was checked.
+    assert seen == [2, 3]
