@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from jobrunner.dataset.expressions.tree import (
-    RANKS,
+    RANKING_FUNCTIONS,
     Call,
     Column,
     Expression,
@@ -30,7 +30,7 @@ class WindowColumns:
 
         # As parts of one tree, the expressions still share their common nodes afterwards.
         tree: Expression = Call("all", tuple(expressions))
-        if any(window.name in ("row_number", *RANKS) for window in windows_in(tree)):
+        if any(window.name in RANKING_FUNCTIONS for window in windows_in(tree)):
             tree = self._without_plain_calls(tree)
         while windows := windows_in(tree):
             tree = self._without_innermost(tree, windows)

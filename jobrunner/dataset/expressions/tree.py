@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")
 ARITHMETIC = ("+", "-", "*", "/", "//", "%", "**")
 RANKS = ("rank", "dense_rank")
+RANKING_FUNCTIONS = ("row_number", *RANKS)
 POLARS = "polars"  # The name of the call that evaluates a Polars expression.
 
 _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from jobrunner.dataset.expressions.tree import (
-    RANKS,
+    RANKING_FUNCTIONS,
     Call,
     Column,
     Expression,
@@ -35,7 +35,7 @@ def bound_ranks(plan: ResolvedPlan) -> ResolvedPlan:
     consumers = _consumers(plan)
     bounds = dict[Node, int]()
     for node in _windows(plan):
-        if node.window.name in ("row_number", *RANKS) and (found := list(_rank_bounds(plan, node, consumers))):
+        if node.window.name in RANKING_FUNCTIONS and (found := list(_rank_bounds(plan, node, consumers))):
             bounds[node] = max(1, min(found))
     return replace(plan, rank_bounds=bounds)
 
