@@ -16,8 +16,8 @@ from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
 from jobrunner.data.formats.tabular.parquet_groups import (
     TAIL_BYTES_MIN,
-    TRAILER_BYTES,
     first_byte,
+    footer_length,
     memory_bytes,
     tail_bytes,
 )
@@ -66,7 +66,7 @@ class Footer:
         with open_input(file) as stream:
             stream.seek(size - guessed_bytes)
             tail = read_exactly(stream, guessed_bytes)
-            footer_bytes = int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
+            footer_bytes = footer_length(tail)
             if len(tail) < footer_bytes <= size and tail.endswith(b"PAR1"):
                 stream.seek(size - footer_bytes)
                 tail = read_exactly(stream, footer_bytes)

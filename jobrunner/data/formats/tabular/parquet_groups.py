@@ -78,13 +78,18 @@ def open_parquet(
     )
 
 
+def footer_length(tail: bytes) -> int:
+    """Return the size of a file's footer with its trailer, as the last bytes of the file state it."""
+    return int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
+
+
 def _large_footer(stream: BinaryIO) -> pq.FileMetaData | None:
     """Return a file's footer if it is worth caching, because every split of the file needs all of it."""
     file_bytes = stream.seek(0, os.SEEK_END)
     stream.seek(max(0, file_bytes - TRAILER_BYTES))
     trailer = read_exactly(stream, min(file_bytes, TRAILER_BYTES))
 
-    footer_bytes = int.from_bytes(trailer[:4], "little") + TRAILER_BYTES
+    footer_bytes = footer_length(trailer)
     if not _CACHED_FOOTER_BYTES_MIN <= footer_bytes <= min(file_bytes, _CACHED_FOOTER_BYTES_MAX):
         return None
     stream.seek(file_bytes - footer_bytes)
