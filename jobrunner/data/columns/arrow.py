@@ -151,11 +151,16 @@ def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
     if len(batches) < 2:
         return batches
     try:
-        rows = pa.concat_arrays([batch.to_struct_array() for batch in batches])
+        return [_concatenate(batches)]
     except (pa.ArrowInvalid, pa.ArrowCapacityError, pa.ArrowNotImplementedError):
         middle = len(batches) // 2
         return join_batches(batches[:middle]) + join_batches(batches[middle:])
-    return [pa.RecordBatch.from_struct_array(rows).replace_schema_metadata(batches[0].schema.metadata)]
+
+
+def _concatenate(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """Copy batches into one. As struct arrays, all their columns take a single call of Arrow."""
+    rows = pa.concat_arrays([batch.to_struct_array() for batch in batches])
+    return pa.RecordBatch.from_struct_array(rows).replace_schema_metadata(batches[0].schema.metadata)
 
 
 def pieces(sizes: Integers, bytes_max: int, *, rows_max: int = BATCH_ROWS) -> Iterator[slice]:
@@ -615,8 +620,7 @@ def aggregate(function: str, keys: pa.Array | pa.ChunkedArray, *values: pa.Array
 def copy_if_table(item: object) -> object:
     """Copy a table or batch, whose buffers may belong to a larger table or to an array that is overwritten later."""
     if isinstance(item, pa.RecordBatch) and item.num_columns:
-        rows = pa.concat_arrays([item.to_struct_array()])
-        return pa.RecordBatch.from_struct_array(rows).replace_schema_metadata(item.schema.metadata)
+        return _concatenate([item])
     if isinstance(item, pa.Table):
         return pa.Table.from_batches(map(copy_if_table, item.to_batches()), item.schema)
     return item
