@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
+from jobrunner.dataset.expressions.tree import without_temporary_names
 from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import blame_record
@@ -83,11 +84,12 @@ class FieldReader:
 
         if name in self.unseen and name not in self.reported:
             self.reported.add(name)
-            names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
+            fields = without_temporary_names(row)
+            names = ", ".join(map(repr, fields[:_SHOWN_FIELDS]))
             fail_provisionally(
                 missing_field_key(self._method, *self._parents, name),
                 f"{self._place}: no record has the field {name!r}",
-                f"; one record has the fields {names:.500}" if row else "; one record has no fields at all",
+                f"; one record has the fields {names:.500}" if fields else "; one record has no fields at all",
             )
         return None
 

@@ -12,6 +12,7 @@ from jobrunner.dataset.expressions.tree import (
     WindowCall,
     functions_in,
     operands_of,
+    temporary_name,
     windows_in,
     with_replaced_nodes,
 )
@@ -50,7 +51,7 @@ class WindowColumns:
         columns: dict[int, Expression] = {}
         for expression in operands_of(tree):
             if isinstance(expression, Call) and not windows_in(expression) and not functions_in(expression):
-                name = f"{expression.name}() #{len(self._names) + 1}"
+                name = temporary_name(expression.name, len(self._names) + 1)
                 self._names.append(name)
                 computed[name] = expression
                 columns[id(expression)] = Column(name)
@@ -73,7 +74,7 @@ class WindowColumns:
 
         columns: dict[int, Expression] = {}
         for window in innermost:
-            name = f"{window.name}.over() #{len(self._names) + 1}"
+            name = temporary_name(f"{window.name}.over", len(self._names) + 1)
             self._names.append(name)
             call = replace(self._call, method="window", arguments=str(window))
             self.node = WindowNode(call, (self.node,), name, window, is_for_filter=self._call.method == "filter")

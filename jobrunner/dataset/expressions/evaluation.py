@@ -41,6 +41,7 @@ from jobrunner.dataset.expressions.tree import (
     Literal,
     columns_in,
     walk,
+    without_temporary_names,
 )
 from jobrunner.engine.functions.timing import reporting_fallbacks
 
@@ -379,7 +380,8 @@ def _index_of(name: str, schema: pa.Schema) -> int:
         raise ExpressionError(f"there are {len(indices)} columns named {name!r}; give them different names")
     if not indices:
         as_text = f"if you meant a constant string, write jr.lit({shown_value(name)})"
-        raise ExpressionError(f"there is no column {name!r}; {suggest_names(name, schema.names)}; {as_text}")
+        suggestion = suggest_names(name, without_temporary_names(schema.names))
+        raise ExpressionError(f"there is no column {name!r}; {suggestion}; {as_text}")
     return int(indices[0])
 
 

@@ -46,6 +46,7 @@ _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
 _SHOWN_PIECES_MAX = 2_000
 _PREFIXES = {"~": "~", "negate": "-"}
 _BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
+_TEMPORARY_SUFFIX = re.compile(r"\(\) #\d+$")
 _PRINTED_COLUMN = re.compile(r'\bcol\(".*"\)')
 _PLAIN_FUNCTIONS = ("coalesce", "min_horizontal", "max_horizontal", "concat_str", "concat_list", "from_epoch")
 _EPOCH_UNITS = ("d", "s", "ms", "us", "ns")
@@ -1483,6 +1484,16 @@ def polars_calls_in(expressions: Iterable[Expression]) -> list[FunctionCall]:
 
 def windows_in(expression: Expression) -> list[Call]:
     return [node for node in walk(expression) if isinstance(node, WindowCall | WindowFunction)]
+
+
+def temporary_name(function: str, number: int) -> str:
+    """Name a column that holds an intermediate result within one call, such as `rank.over() #1`."""
+    return f"{function}() #{number}"
+
+
+def without_temporary_names(names: Iterable[str]) -> list[str]:
+    """Return the column names that an error may suggest, which are those that the user knows."""
+    return [name for name in names if not _TEMPORARY_SUFFIX.search(str(name))]  # A record's key may be any value.
 
 
 def is_same_expression(first: Expression, second: Expression) -> bool:

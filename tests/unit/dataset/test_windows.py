@@ -127,6 +127,15 @@ def test_mistake_names_the_fix(mistake: Callable[[], object], advice: str) -> No
         mistake()
 
 
+@pytest.mark.parametrize("rows", [ROWS, ROWS.map(dict)], ids=["table", "records"])
+@pytest.mark.parametrize("mistake", [NUMBER + c("typo"), jr.row_number().over("typo")], ids=["after", "before"])
+def test_missing_column_error_lists_no_temporary_column(rows: Rows, mistake: jr.Expression) -> None:
+    with pytest.raises((jr.SpecError, jr.TaskError), match="'user', 'time', 'n'") as raised:
+        rows.with_columns(next=c("n") + 1, x=mistake).collect(inline=True)
+
+    assert "() #" not in str(raised.value)
+
+
 @pytest.mark.parametrize("has_schema", [True, False])
 def test_row_index_counts_across_tasks(has_schema: bool) -> None:
     items = [{"n": n} for n in range(20)]
