@@ -26,7 +26,7 @@ from jobrunner.cli.options import (
     takes_cluster,
     takes_job,
 )
-from jobrunner.cli.output.display import UserOutput, make_display, print_result, reading_hint
+from jobrunner.cli.output.display import make_display, print_result, reading_hint
 from jobrunner.cli.output.formatting import job_summary_line, to_json
 from jobrunner.cli.output.stdio import print_outcome, unescaped_output
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
@@ -226,12 +226,10 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 
 @contextmanager
 def _progress_display(started: RunStart) -> Iterator[OnStatus]:
-    """Show the job's progress. If this run started the cluster, also show its web UI link and what tasks print."""
+    """Show the job's progress. If this run started the cluster, also show its web UI link."""
     with make_display() as display:
         shown_advice = set[str]()
-        user_output = None
         if started.cluster is not None:
-            user_output = UserOutput(started.cluster.directory, display.write)
             display.write(started.cluster.web_ui_line())
 
         def show(status: JobStatus) -> None:
@@ -243,14 +241,8 @@ def _progress_display(started: RunStart) -> Iterator[OnStatus]:
             if started.request.is_printed:
                 status = msgspec.structs.replace(status, output="stdout")
             display.show(status)
-            if user_output is not None:
-                user_output.poll()
 
-        try:
-            yield show
-        finally:
-            if user_output is not None:
-                user_output.poll(last=True)
+        yield show
 
 
 @contextmanager

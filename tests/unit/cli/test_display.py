@@ -1,4 +1,4 @@
-"""The output of `run`: results on stdout, user prints on stderr, and suggested commands that work as printed."""
+"""The output of `run`: results on stdout, advice on stderr, and suggested commands that work as printed."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,44 +8,10 @@ from msgspec.structs import replace
 
 from jobrunner.cli.commands.run import _progress_display
 from jobrunner.cli.discovery import ClusterOptions
-from jobrunner.cli.output.display import UserOutput
 from jobrunner.client.launch.progress import RunStart
 from jobrunner.protocol.status import Advice
 from tests.support.fakes.cli import invoke
 from tests.support.fakes.job_status import STATUS
-
-
-def test_user_output_is_shown_once_in_complete_lines(tmp_path: Path) -> None:
-    """Partial or repeated lines would make print debugging confusing."""
-    shown: list[str] = []
-    now = [10.0]
-    printed = UserOutput(tmp_path, shown.append, lambda: now[0])
-    printed.poll()
-    first, second = tmp_path / "jobs/j/logs/map/0/0", tmp_path / "jobs/j/logs/map/1/0"
-    for directory in (first, second):
-        directory.mkdir(parents=True)
-    (first / "stdout").write_text("one\ntw")
-    (second / "stderr").write_text("warning\n")
-    (second / "traceback").write_text("not printed\n")
-    printed.poll()
-    # Polling is rate-limited.
-    assert shown == []
-    now[0] += 1
-    printed.poll()
-    assert shown == ["one", "warning"]
-    (first / "stdout").write_text("one\ntwo")
-    printed.poll(last=True)
-    printed.poll(last=True)
-    assert shown == ["one", "warning", "two"]
-
-
-def test_excessive_user_output_is_truncated(tmp_path: Path) -> None:
-    """Printing every record of a large input would drown out the progress display."""
-    shown: list[str] = []
-    (tmp_path / "jobs/j").mkdir(parents=True)
-    (tmp_path / "jobs/j/stdout").write_text("x" * 99 + "\n" + "y\n" * 2_000_000)
-    UserOutput(tmp_path, shown.append).poll(last=True)
-    assert 1 << 20 <= sum(map(len, shown)) < 1.2 * (1 << 20) and "output truncated" in shown[-1]
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--cluster", "a:1"], ["--dir", "here"], ["--ray"]])

@@ -1,0 +1,33 @@
+"""What functions print, and what `breakpoint()` does, in real commands and scripts."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+WORD_COUNT = """
+import jobrunner as jr
+
+def words(line):
+    print("saw", line)
+    return [(word, 1) for word in line.split()]
+
+job = jr.Job(map=words, reduce=jr.Sum())
+"""
+
+
+def run_python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+
+
+def count_words(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
+    (directory / "words.txt").write_text("b a\n")
+    (directory / "count.py").write_text(WORD_COUNT)
+    return run_python(directory, "-m", "jobrunner", "run", *options, "words.txt", "--masters", "1", "--reducers", "2")
+
+
+def test_command_shows_each_printed_line_once(tmp_path: Path) -> None:
+    done = count_words(tmp_path, "count.py:job")
+
+    assert sorted(done.stdout.splitlines()) == ["a\t1", "b\t1"]
+    assert [line for line in done.stderr.splitlines() if "saw" in line] == ["[map/0/0] saw b a"]
