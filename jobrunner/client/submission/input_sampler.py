@@ -28,6 +28,7 @@ from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.spec.params import Params
 from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInput, file_bytes
+from jobrunner.support.system.streams import printing_to_stderr
 
 # The number of input ranges to sample. With more reducers, there is one range for each reducer.
 SAMPLES = 128
@@ -77,7 +78,7 @@ def sample_range_bounds(
             # Discard rows for named outputs: the real tasks write them.
             task.write_named = lambda name, row: None
             # Whatever `setup_slot()` loads is released after the block.
-            with running(task), new_slot():
+            with running(task), new_slot(), printing_to_stderr():
                 # The tasks report bad records.
                 bad_records = BadRecords(plan, quiet=True)
                 sample = _SampledInput(plan, files, ranges, rows_max, task, bad_records)

@@ -5,6 +5,7 @@ files           atomic replacement of files, and directory helpers
 ownership       checks that no other user can change a file that we trust
 directory_watch detects that a daemon's directory was deleted or replaced
 signals         signal handlers for the duration of a `with` block
+streams         flushing and redirecting standard output
 clock           a replaceable clock
 time_limit      stops work in this thread that takes too long
 forker          forks children for a process that has started threads

@@ -34,6 +34,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.process import processes
 from jobrunner.worker.process.thread_pools import missing_thread_variables
 from jobrunner.worker.resources import MEMORY_SIGNAL
@@ -417,7 +418,7 @@ def _import_job(
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
     _limit_time(0)
-    processes.flush_stdio()
+    flush_stdio()
     agent.send(result)
     return code
 

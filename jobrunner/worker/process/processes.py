@@ -20,6 +20,7 @@ from types import FrameType
 import msgspec
 
 from jobrunner.support.system import portability
+from jobrunner.support.system.streams import flush_stdio
 
 _HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default buffer size.
 _RESET_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
@@ -45,13 +46,6 @@ def run_child(main: Callable[[], int | None]) -> None:
     finally:
         flush_stdio()
         os._exit(status)
-
-
-def flush_stdio() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        # User code may have closed or replaced it.
-        with contextlib.suppress(Exception):
-            stream.flush()
 
 
 def keep_freed_memory(limit: int = 0) -> None:

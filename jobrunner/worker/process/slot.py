@@ -58,9 +58,10 @@ from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import ClusterUnavailable, CommitRefused, JobrunnerError, NonRetryableError
 from jobrunner.support.ids import Token
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
+from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
-from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
+from jobrunner.worker.process.processes import keep_freed_memory, return_freed_memory
 from jobrunner.worker.process.thread_pools import limit_polars_threads, resize_thread_pools
 from jobrunner.worker.resources import (
     GRACE_S,

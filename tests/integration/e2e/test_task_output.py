@@ -12,6 +12,7 @@ def words(line):
     return [(word, 1) for word in line.split()]
 
 job = jr.Job(map=words, reduce=jr.Sum())
+ordered = jr.Job(map=words, reduce=jr.Sum(), partition=jr.TotalOrder())
 """
 
 
@@ -31,3 +32,7 @@ def test_command_shows_each_printed_line_once(tmp_path: Path) -> None:
 
     assert sorted(done.stdout.splitlines()) == ["a\t1", "b\t1"]
     assert [line for line in done.stderr.splitlines() if "saw" in line] == ["[map/0/0] saw b a"]
+
+
+def test_prints_during_sampling_stay_out_of_the_result(tmp_path: Path) -> None:
+    assert count_words(tmp_path, "count.py:ordered").stdout == "a\t1\nb\t1\n"
