@@ -61,6 +61,7 @@ from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec import params
 from jobrunner.support.system.forker import Forker
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
+from jobrunner.support.system.streams import flush_stdio
 
 # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
 _CRASHES_MAX = 2
@@ -531,6 +532,7 @@ class _FunctionServer:
                 response = _ChildResponse(
                     failure=describe_failure(error), is_record_error=may_be_caused_by_record(error)
                 )
+            flush_stdio()
             self._add_effects(response)
             self._send(response)
 

@@ -4,6 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+import jobrunner as jr
+
 WORD_COUNT = """
 import jobrunner as jr
 
@@ -36,3 +40,9 @@ def test_command_shows_each_printed_line_once(tmp_path: Path) -> None:
 
 def test_prints_during_sampling_stay_out_of_the_result(tmp_path: Path) -> None:
     assert count_words(tmp_path, "count.py:ordered").stdout == "a\t1\nb\t1\n"
+
+
+def test_unfinished_line_of_an_isolated_call_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    jr.from_items([7]).map(lambda number: print("saw", number, end=""), timeout=60).collect(masters=1)
+
+    assert "] saw 7\n" in capsys.readouterr().err
