@@ -31,6 +31,7 @@ from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.engine.runtime.user_code import (
+    IsolatedError,
     describe_failure,
     failing_if_interrupted,
     interrupt_for_memory,
@@ -370,7 +371,7 @@ def _with_measurements(report: Ended, run_us: int) -> Ended:
 
 def _failure_report(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> AttemptFailure:
     failure = describe_failure(error)
-    if not failure.traceback and not isinstance(original_error(error), JobrunnerError | OSError):
+    if not failure.traceback and not isinstance(original_error(error), JobrunnerError | IsolatedError | OSError):
         # Possibly a bug in jobrunner, so record it in the attempt's log.
         print(sanitize("".join(traceback.format_exception(error))), end="", file=sys.stderr)
     start = run.start

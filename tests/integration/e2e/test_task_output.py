@@ -1,5 +1,6 @@
 """What functions print, and what `breakpoint()` does, in real commands and scripts."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -46,3 +47,10 @@ def test_unfinished_line_of_an_isolated_call_is_shown(capsys: pytest.CaptureFixt
     jr.from_items([7]).map(lambda number: print("saw", number, end=""), timeout=60).collect(masters=1)
 
     assert "] saw 7\n" in capsys.readouterr().err
+
+
+def test_crash_prints_no_internal_traceback(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(jr.TaskError, match="ProcessCrash"):
+        jr.from_items([1]).map(lambda _: os._exit(3), timeout=60).collect(masters=1)
+
+    assert "Traceback" not in capsys.readouterr().err
