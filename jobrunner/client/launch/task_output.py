@@ -6,6 +6,7 @@ The workers write each attempt's output to files in the cluster's directory. A t
 
 import contextlib
 import contextvars
+import re
 import sys
 import threading
 from collections import Counter
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
 LINES_MAX = 200  # For each job.
 _LINE_BYTES_MAX = 2_000  # A longer line counts as several.
 _POLL_S = 0.25
+
+# Jupyter sets FORCE_COLOR, so libraries color their output even in a file.
+_COLOR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class TaskOutput:
@@ -71,14 +75,17 @@ class TaskOutput:
 
                     # Progress bars redraw themselves after a carriage return.
                     _, _, text = line.decode(errors="replace").rstrip("\r\n").rpartition("\r")
-                    yield f"[{attempt}] {escape_controls(text)}"
+                    plain_text = _COLOR_CODE.sub("", text)
+                    yield f"[{attempt}] {escape_controls(plain_text)}"
 
 
 @contextlib.contextmanager
 def showing_task_output(cluster: "EmbeddedCluster", job: JobId) -> Iterator[None]:
     """Show the output of a job's tasks while the block runs, and the remainder when it ends."""
     directory = Path(job_log_directory(str(cluster.directory), job))
-    advice = f"to see all, run with {option('inline')}, or while the job runs, use the {cluster.web_ui_line()}"
+    advice = (
+        f"to see all, run with {option('inline', value=True)}, or while the job runs, use the {cluster.web_ui_line()}"
+    )
     output = TaskOutput(directory, advice=advice)
     ended = threading.Event()
 

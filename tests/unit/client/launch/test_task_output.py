@@ -19,7 +19,7 @@ def test_each_line_is_shown_once_and_whole(tmp_path: Path, log: Path, capsys: py
     output.show_new_lines()
     assert capsys.readouterr() == ("", "[map/3/0] one\n")
 
-    log.write_text("one\ntwo\x1b\n1%\r100%")
+    log.write_text("one\n\x1b[1;32mtwo\x1b[0m\x1b\n1%\r100%")
     output.show_new_lines(has_ended=True)
     assert capsys.readouterr() == ("", "[map/3/0] two\\x1b\n[map/3/0] 100%\n")
 
