@@ -6,7 +6,6 @@ There are no masters and no retries. The input, the shuffle and the commit are t
 `testing.run_inline` wraps this runner, and publishes nothing.
 """
 
-import bdb
 import logging
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -35,7 +34,7 @@ from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.runtime.job_code import JobCode
 from jobrunner.engine.runtime.replay import LocalAttempts
-from jobrunner.engine.runtime.user_code import describe_failure, original_error
+from jobrunner.engine.runtime.user_code import describe_failure, is_debugger_quit, original_error
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 from jobrunner.engine.shipping.packing.isolation import Isolation
@@ -280,7 +279,7 @@ def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError
         raise
     except local.task_errors as error:
         local.error = original_error(error)
-        if isinstance(local.error, bdb.BdbQuit):
+        if is_debugger_quit(error):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
 
         failure = describe_failure(error)

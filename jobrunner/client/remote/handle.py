@@ -500,8 +500,6 @@ def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster_options:
         return
     if failure.record:
         error.add_note(f"the record was {escape_controls(failure.record)}")
-    if failure.message.startswith("bdb.BdbQuit"):
-        error.add_note("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
 
     # Commit tasks run no user code and have no stage here, so they get no notes.
     for stage in status.stages:

@@ -36,6 +36,7 @@ from jobrunner.engine.runtime.user_code import (
     IsolatedError,
     RecordCursor,
     TracedBatch,
+    is_debugger_quit,
     original_error,
     summary,
 )
@@ -402,4 +403,6 @@ def may_be_caused_by_record(error: BaseException) -> bool:
     if isinstance(error, IsolatedError):
         # The function ran in a child process, and its error is already classified.
         return error.is_record_error
+    if is_debugger_quit(error):
+        return False
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

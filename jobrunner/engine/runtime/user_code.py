@@ -1,5 +1,6 @@
 """Support for calling user code: progress tracking, record positions, and error reports without jobrunner's frames."""
 
+import bdb
 import contextlib
 import gc
 import importlib.util
@@ -50,6 +51,7 @@ _STDLIB_DIRECTORY = sysconfig.get_paths()["stdlib"] + os.sep
 _MESSAGE_CHARS_MAX = 2_000
 _TRACEBACK_CHARS_MAX = 16_000
 RECORD_CHARS_MAX = 500
+_DEBUGGER_HINT = "a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True"
 _NO_MODULE_HINT = (
     "(not installed on this worker: install the package there, or list it in requirements= (--requirements FILE); "
     "your own modules ship with the job if an import statement names them)"
@@ -424,9 +426,21 @@ def describe_failure(error: BaseException) -> FailureReport:
         return msgspec.structs.replace(error.report, message=summary(error), position=position, record=record)
     if isinstance(error, ModuleNotFoundError):
         error.add_note(_NO_MODULE_HINT)
+    if is_debugger_quit(error):
+        error.add_note(_DEBUGGER_HINT)
     return FailureReport(
         cause=_cause(error), message=summary(error), traceback=user_traceback(error), position=position, record=record
     )
+
+
+def is_debugger_quit(error: BaseException) -> bool:
+    """Return whether an error comes from quitting pdb, which a worker does at once, because it has no input."""
+    error = original_error(error)
+    if not isinstance(error, SystemExit):
+        return isinstance(error, bdb.BdbQuit)
+
+    # Since Python 3.14, quitting at a breakpoint calls sys.exit().
+    return any(frame.f_globals.get("__name__") == "pdb" for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def summary(error: BaseException) -> str:
@@ -471,7 +485,7 @@ def user_traceback(error: BaseException) -> str:
 def _cause(error: BaseException) -> EndCause:
     if isinstance(error, MemoryError):
         return EndCause.MEMORY
-    if isinstance(error, NonRetryableError):
+    if isinstance(error, NonRetryableError) or is_debugger_quit(error):
         return EndCause.FATAL
     if isinstance(error, InputChanged):
         return EndCause.INPUT_CHANGED
