@@ -30,6 +30,8 @@ CELLS = [
     "numbers = jr.from_items([7])\n"
     "rows = numbers.map(look).collect(masters=1, progress=False)",
     "from loguru import logger\nnumbers.map(lambda number: logger.info(number)).collect(masters=1)",
+    "import sqlite3\nconfig = {'database': sqlite3.connect(':memory:')}\nconfig['database']",
+    "numbers.map(lambda number: len(config)).collect(masters=1)",
     "%run script.py\n%run script.py",
 ]
 
@@ -76,7 +78,7 @@ def outputs(tmp_path: Path) -> list[list[Any]]:
 
 def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]], tmp_path: Path) -> None:
     """Cells must not show master logs, raw result fields or jobrunner's internal frames."""
-    good, bad, printed, refused, rerun = outputs
+    good, bad, printed, refused, _, refused_after_display, rerun = outputs
     assert [output.output_type for output in good] == ["display_data", "execute_result"], good
     assert good[0].data["text/plain"].startswith("words committed: map 1/1, reduce ")
     assert re.search(r'0:\d\d:\d\d elapsed, <a href="http://\S+/\?job=j-\w+#t=', good[0].data["text/html"])
@@ -99,6 +101,8 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
 
     (error,) = refused
     assert error.evalue.startswith("global 'logger' of __main__ cannot be sent")
+    (error,) = refused_after_display
+    assert error.evalue.startswith("global 'config' of __main__ cannot be sent")
     assert "".join(output.text for output in rerun) == "[2]\n[2]\n"
 
 

@@ -14,6 +14,7 @@ import io
 import linecache
 import logging
 import os
+import re
 import sys
 import traceback
 import zlib
@@ -80,6 +81,9 @@ READS_ANY_ATTRIBUTE = frozenset(
     {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
 )
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
+
+# IPython keeps the results of cells in these variables. They are not the names by which users know their objects.
+_CELL_RESULT = re.compile(r"_{1,3}|_\d+")
 
 _METHODS = (FunctionType, staticmethod, classmethod, property)
 _CHUNK_BYTES = 1 << 20
@@ -306,6 +310,9 @@ class CapturedGlobals(Fingerprinter):
             name, _is_importable(name), namespace.get("__package__"), namespace.get("__file__")
         )
         for key in _global_names_in(module):
+            if _CELL_RESULT.fullmatch(key) and not self.modules[name].is_importable:
+                continue
+
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
             if issubclass(type(value), JobDefinition):
