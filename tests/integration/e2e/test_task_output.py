@@ -20,6 +20,23 @@ job = jr.Job(map=words, reduce=jr.Sum())
 ordered = jr.Job(map=words, reduce=jr.Sum(), partition=jr.TotalOrder())
 """
 
+LOGGING = """
+import logging
+import jobrunner as jr
+
+mine = logging.getLogger("mine")
+noisy = logging.getLogger("noisy.child")
+
+def log(number):
+    mine.info("mine")
+    noisy.warning("noisy")
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO)
+    logging.getLogger("noisy").setLevel(logging.ERROR)
+    jr.from_items([1]).map(log).collect(masters=1)
+"""
+
 
 def run_python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, *arguments]
@@ -54,3 +71,10 @@ def test_crash_prints_no_internal_traceback(capsys: pytest.CaptureFixture[str]) 
         jr.from_items([1]).map(lambda _: os._exit(3), timeout=60).collect(masters=1)
 
     assert "Traceback" not in capsys.readouterr().err
+
+
+def test_tasks_get_raised_and_lowered_log_levels(tmp_path: Path) -> None:
+    (tmp_path / "levels.py").write_text(LOGGING)
+    lines = run_python(tmp_path, "levels.py").stderr.splitlines()
+
+    assert [line.split()[-1] for line in lines if line.startswith("[")] == ["mine"]

@@ -136,9 +136,20 @@ def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
 
 
 def read_log_levels(loggers: Iterable[logging.Logger]) -> dict[str, int]:
-    """Return the levels of the root logger and of these loggers by name, where they admit more than warnings."""
-    verbose = [each for each in (logging.root, *loggers) if each.getEffectiveLevel() < logging.WARNING]
-    return {each.name: each.getEffectiveLevel() for each in verbose}
+    """Return the levels, by logger name, that the program has set for these loggers, their ancestors and the root."""
+    levels = {each.name: each.level for each in map(_source_of_level, (logging.root, *loggers))}
+
+    # A task that configures logging itself keeps its own level, unless the program has chosen one.
+    if logging.root.level == logging.WARNING:
+        del levels[logging.root.name]
+    return levels
+
+
+def _source_of_level(child: logging.Logger) -> logging.Logger:
+    """Return the logger or the ancestor whose level is in effect."""
+    while child.level == logging.NOTSET and child.parent is not None:
+        child = child.parent
+    return child
 
 
 def apply_log_levels(levels: Mapping[str, int]) -> None:
@@ -147,5 +158,6 @@ def apply_log_levels(levels: Mapping[str, int]) -> None:
         logging.getLogger(name).setLevel(level)
 
     # The submitter's handlers are not sent, and Python's fallback would drop everything below a warning.
-    if levels and logging.lastResort is not None:
+    is_verbose = any(level < logging.WARNING for level in levels.values())
+    if is_verbose and logging.lastResort is not None:
         logging.lastResort.setLevel(logging.NOTSET)
