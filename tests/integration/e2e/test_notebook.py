@@ -49,7 +49,10 @@ import freezegun
 import jobrunner as jr
 
 items = [{"day": datetime.date(2020, 1, day), "at": datetime.datetime(2020, 1, day)} for day in (1, 2, 2)]
+reused = jr.from_items(items)
+reused.count(inline=True)
 with freezegun.freeze_time("2020-01-02"):
+    assert reused.collect(inline=True) == items
     for schema in (None, {"day": "date32", "at": "timestamp[us]"}):
         is_today = (jr.col("day") == datetime.date.today()) & (jr.col("at") <= datetime.datetime.now())
         counts = jr.from_items(items, schema=schema).filter(is_today).groupby("day").aggregate(n=jr.Count())

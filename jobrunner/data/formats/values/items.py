@@ -18,6 +18,7 @@ from typing import Any
 from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import pa, value_batches
 from jobrunner.data.formats.source_kinds import MemorySource
+from jobrunner.support.dates import Standard
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.ray_objects import refuse_ray_object
@@ -118,6 +119,11 @@ class _ItemPickler(pickle.Pickler):
         refuse_ray_object(value)
         if not isinstance(value, type | FunctionType | ModuleType) or value is _shared_object:
             return NotImplemented
+
+        # The list outlives this run, and these two classes cannot be pickled while a test has frozen the time.
+        if value is Standard.date or value is Standard.datetime:
+            return NotImplemented
+
         if id(value) not in self._indices:
             self._indices[id(value)] = len(self._shared)
             self._shared.append(value)
