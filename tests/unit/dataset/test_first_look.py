@@ -102,3 +102,11 @@ def test_unknown_name_suggests_ours(name: str, ours: str) -> None:
     with pytest.raises(AttributeError, match=f"; .*{ours}") as raised:
         getattr(jr, name)
     assert "Polars" not in str(raised.value)
+
+
+def test_display_has_the_rows_of_polars_expressions() -> None:
+    pl = pytest.importorskip("polars")
+    rows = jr.from_arrow(pa.table({"n": [1, 20]})).filter(pl.col("n") > 1)
+
+    assert "<td>40</td>" in rows.select(double=pl.col("n") * 2)._repr_html_()
+    assert "runs your functions" in rows.map(dict)._repr_html_()
