@@ -120,7 +120,7 @@ def _row_html(row: Iterable[object]) -> str:
 
 
 def _cell(value: object) -> str:
-    text = value if isinstance(value, str) else repr(value)
+    text = str(value)
     if len(text) > _CHARS_MAX:
         text = f"{text[:_CHARS_MAX]} ..."
     return escape(text)

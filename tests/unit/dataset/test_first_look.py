@@ -110,3 +110,8 @@ def test_display_has_the_rows_of_polars_expressions() -> None:
 
     assert "<td>40</td>" in rows.select(double=pl.col("n") * 2)._repr_html_()
     assert "runs your functions" in rows.map(dict)._repr_html_()
+
+
+def test_display_formats_values_as_show_does() -> None:
+    html = jr.from_arrow(pa.table({"day": [date(2027, 1, 3)]}))._repr_html_()
+    assert "<td>2027-01-03</td>" in html
