@@ -26,6 +26,7 @@ DATASET_FIXES = {
     "merge": "join(other, on=key)",
     "nlargest": "sort(key, descending=True).limit(count)",
     "order_by": "sort(key)",
+    "print_schema": "schema",
     "query": "filter(expression)",
     "random_shuffle": "shuffle(seed)",
     "shape": "count() and schema",
@@ -74,6 +75,9 @@ def missing_attribute_error(owner: object, name: str, fixes: dict[str, str]) -> 
     text = f"{type(owner).__name__!r} object has no attribute {name!r}"
 
     # Spark writes its names in camel case.
-    if fix := fixes.get(re.sub("(?=[A-Z])", "_", name).lower()):
+    snake_case = re.sub("(?=[A-Z])", "_", name).lower()
+    if fix := fixes.get(snake_case):
         text += f"; use {fix}"
+    elif snake_case != name and hasattr(type(owner), snake_case):
+        text += f"; use {snake_case}"
     return AttributeError(text, name=name, obj=owner)

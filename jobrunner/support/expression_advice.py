@@ -73,7 +73,9 @@ _TOP_LEVEL_FIXES = {
     **dict.fromkeys(("merge", "join"), "the dataset's join()"),
     **dict.fromkeys(("udf", "pandasudf"), "jr.apply(function, *columns, type=), or the dataset's map()"),
     **dict.fromkeys(("init", "sparksession"), "jr.configure() for defaults; a run starts its own cluster"),
+    "broadcast": "the dataset's join(), which broadcasts a small side by itself",
     "column": "jr.col(name)",
+    "sql": "the methods of a dataset, or jr.read_database() for a query that a database runs",
 }
 
 
@@ -92,6 +94,8 @@ def top_level_advice(name: str, known: Collection[str]) -> str:
         return f"use {fix}"
     if name.startswith(("read_", "scan_")):
         return f"the readers are {', '.join(sorted(each for each in known if each.startswith('read')))}"
+    if name.startswith(("write_", "sink_")):
+        return "a dataset writes itself, as in rows.write_parquet(url)"
 
     similar = [each for each in known if _plain_spelling(each) == spelling]
     if similar and name not in _SEVERAL_ROWS_FIXES:

@@ -96,7 +96,15 @@ def test_subclasses_of_dates_are_constants() -> None:
 
 @pytest.mark.parametrize(
     ("name", "ours"),
-    [("from_pandas", "from_arrow"), ("from_numpy", "from_arrow"), ("Avg", "Mean"), ("top_k", "TopK"), ("Summ", "Sum")],
+    [
+        ("from_pandas", "from_arrow"),
+        ("from_numpy", "from_arrow"),
+        ("Avg", "Mean"),
+        ("top_k", "TopK"),
+        ("Summ", "Sum"),
+        ("write_csv", "rows.write_"),
+        ("sql", "read_database"),
+    ],
 )
 def test_unknown_name_suggests_ours(name: str, ours: str) -> None:
     with pytest.raises(AttributeError, match=f"; .*{ours}") as raised:
@@ -115,3 +123,8 @@ def test_display_has_the_rows_of_polars_expressions() -> None:
 def test_display_formats_values_as_show_does() -> None:
     html = jr.from_arrow(pa.table({"day": [date(2027, 1, 3)]}))._repr_html_()
     assert "<td>2027-01-03</td>" in html
+
+
+def test_name_in_camel_case_suggests_our_method() -> None:
+    with pytest.raises(AttributeError, match="use to_pandas"):
+        jr.from_items([]).toPandas()  # type: ignore[attr-defined]
