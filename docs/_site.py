@@ -34,6 +34,9 @@ CODE_OR_LINK = re.compile(
     r"^```.*?^```|`[^`\n]*`|\]\((?P<target>[^)#:\s]+)(?P<anchor>#[^)]*)?\)", re.DOTALL | re.MULTILINE
 )
 
+CODE_IN_TABLE = re.compile(r"(?<=<td><code>)[^<]*")
+BEFORE_METHOD_OR_ARGUMENT = re.compile(r"(?<=\))(?=\.\w)|(?<=\w\()(?!\))")
+
 
 class FormatFields(griffe.Extension):
     """Shows the arguments of formats as attributes, because Griffe does not know the constructors of msgspec."""
@@ -63,6 +66,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     if unlisted := [file.src_uri for file in own if file.src_uri not in listed]:
         config.nav.append({"More": unlisted})
     return files
+
+
+def on_post_page(html: str, **kwargs: object) -> str:
+    """Let long calls in tables wrap between their parts, so that no column is pushed out of the window."""
+    return CODE_IN_TABLE.sub(lambda code: BEFORE_METHOD_OR_ARGUMENT.sub("<wbr>", code[0]), html)
 
 
 def site_path(source: Path) -> str:
