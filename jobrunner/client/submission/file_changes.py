@@ -6,14 +6,15 @@ logrotate has turned `access.log.1` into `access.log.2.gz`, the latter must coun
 A file that is unchanged at its recorded path is loaded, and is not opened. For the others, the first rule that applies
 decides:
 
-    it has the time and content of a loaded file that has left its path     loaded
-    it starts with all the content of such a file                           changed
-    it is a numbered log, where rotation should have put a loaded file      changed
-    its path, apart from a compression suffix, belongs to a loaded file     changed
-    its directory was rewritten                                             changed
-    otherwise                                                               new
+1. It is loaded if it has the time and the content of a loaded file that has left its path.
+2. It is changed if it starts with all the content of such a file.
+3. It is changed if it is a numbered log, such as `app.log.2`, to which rotation should have moved a loaded file.
+4. It is changed if a loaded file has the same path, apart from a compression suffix.
+5. It is changed if a producer has rewritten its directory: a partition, or a directory with `_SUCCESS`, in which no
+   loaded file is left.
+6. Otherwise, it is new.
 
-The first three rules move entries of the record, which frees their old paths for new data.
+The first three rules record the loaded file under its new path, so another file at its old path can count as new.
 """
 
 import logging

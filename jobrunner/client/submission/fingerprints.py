@@ -3,8 +3,8 @@
 A fingerprint covers the size and all bytes of a file of up to 1 MiB. Of a larger file, it covers evenly spaced blocks
 that include the first and the last, so its cost is bounded and a shared header does not make two files alike.
 
-On an object store, each block would cost a request, so only the last one is read. That is enough, because a match
-there only ever refuses a run.
+On an object store, each block would cost a request, so only the last one is read. That is enough, because a
+match there marks a file as changed, not as loaded. By default, a false match thus stops the run, and skips no file.
 """
 
 import hashlib

@@ -243,7 +243,11 @@ class WorkerSpec(msgspec.Struct, frozen=True):
 
 
 class WorkerActor:
-    """An elastic worker. If it or its actor is killed, it restarts with its map output. If it exits, it is replaced."""
+    """The Ray actor that runs one worker process.
+
+    If the process or the actor is killed, the worker restarts, and keeps its map output. If the worker exits by itself,
+    it is replaced.
+    """
 
     def __init__(self, files: ClusterFiles, spec: WorkerSpec) -> None:
         self._spec = spec

@@ -82,7 +82,11 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """Branches whose rows another one receives. They are closed with it, because they may need its operators."""
+    """The sending side of a redistribution of rows.
+
+    The `senders` become stages only when the receiving branch does, because how they send their rows depends on the
+    receiver's operators.
+    """
 
     senders: Sequence["Branch"]
     call: CallSite

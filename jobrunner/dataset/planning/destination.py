@@ -3,8 +3,9 @@
 The files of a single load may lack a column, or have only digits in a text column, so the table is a better guide to
 their schema than inference. The table's columns are therefore traced back through the plan to each source:
 
-- A CSV column or a directory name takes the table's type, unless an operation could observe the difference.
-- A column that the table has may be absent from the new files of an incremental source, unless it selects rows.
+- A CSV column or a partition column gets the table's type, unless the result of a step could depend on its type.
+- The new files of an incremental source may lack a column of the table, unless that column decides which rows are
+  kept, as in a filter.
 - A CSV column stays text until it is written, if the writer must handle or report the values that do not fit.
 """
 

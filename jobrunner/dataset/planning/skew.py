@@ -1,11 +1,11 @@
-"""The rules that keep a window or an aggregate from leaving most rows to one task.
+"""Finds the windows and aggregates that would send most rows to one task, and whose work can be divided.
 
-Each rule only marks the nodes that meet its conditions. The planners then compile those to other stages:
+The rules here only mark such nodes. The planners then compile them differently:
 
-    a rank with an upper bound     each task first drops the rows that exceed the bound among its own
-    a reducer over a window        an aggregate, which is joined to the rows; a join can divide a hot key
-    a rank over all rows           a sort by ranges, after which each task adds the number of earlier rows
-    a distinct count               a shuffle by key and value, and then a sum of the counts of each task
+- If a filter keeps only the first ranks, as in `rank <= 3`, each task first ranks its own rows, and drops the others.
+- A reducer over a window is computed as an aggregate, and joined to the rows. A join can divide a hot key.
+- A rank over all rows sorts them by ranges, and each task adds the number of rows before its range.
+- A distinct count shuffles by key and value, and then adds up the counts of the tasks.
 """
 
 from collections import defaultdict

@@ -1,4 +1,8 @@
-"""The rules that give more tasks to few rows that cause much work: for expensive functions, and for joins."""
+"""Decides where to redistribute rows over more tasks.
+
+Most rows may be in a few tasks, for example after reading one gzip file. That is slow if an expensive function
+follows, or a broadcast join that finds many matches for each row.
+"""
 
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,8 @@
-"""Finding the nested fields that a plan uses, so that its sources need not read the others.
+"""Finds the nested fields that a plan uses, so that its sources need not read the others.
 
-In a columnar source, an unused field keeps its name, on which `unnest` and the suffixes of a join depend, but its
-values get the null type. A JSON reader receives the paths themselves.
+A columnar source gives an unused field the null type, instead of dropping it, because `unnest` and the suffixes of a
+join depend on the names of all fields. A JSON reader receives the used paths, such as `user.id`, and decodes only
+those.
 """
 
 import dataclasses

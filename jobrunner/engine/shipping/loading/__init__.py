@@ -2,6 +2,7 @@
 
 importing       imports the job's modules from the submitted source
 restore         restores the submitter's global values, comparing them by `fingerprint`
+process_settings  applies the submitter's process-wide settings, such as log levels
 environment     installs required packages
 side_files      extracts the files shipped with the job
 input_paths     refuses input that contains paths into a package that was copied to the worker

@@ -1,7 +1,10 @@
-"""The globals that a query can name, as in pandas' `"delay > @LIMIT"` or DuckDB's `"from batch, rates"`.
+"""Finds the globals that a query refers to, so that they are sent to workers.
 
-The text of a query is *computed* unless it is a literal or a global string. It may then come from a parameter or a
-file, so it may name any data of its module.
+The bytecode of a function does not mention `LIMIT` in pandas' `frame.query("delay > @LIMIT")`, or `rates` in DuckDB's
+`sql("from batch, rates")`. The text of such queries is therefore searched for names.
+
+A query is *computed* if it is neither a literal nor a global string. Its text may come from a parameter or a file, so
+all data of the module is sent for `query` and `eval`, and all of its tables for SQL.
 """
 
 import ast
