@@ -44,6 +44,9 @@ _DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "
 # Longer than a session, because several may run at once.
 _KEPT_MS = 3 * 3_600_000
 
+# Some extended property tests compute for minutes on a slow machine. The timeout must only end a test that hangs.
+_EXTENDED_TIMEOUT_S = 1_200
+
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 
 
@@ -178,6 +181,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         elif item.path.parent == _WORKER:
             group = _WORKER
         item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
+        if item.get_closest_marker("extended") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(_EXTENDED_TIMEOUT_S))
 
 
 @pytest.hookimpl(wrapper=True)
