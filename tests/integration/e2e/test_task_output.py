@@ -1,4 +1,4 @@
-"""What functions print, and what `breakpoint()` does, in real commands and scripts."""
+"""What functions print and log, in real commands and scripts."""
 
 import os
 import subprocess
