@@ -17,7 +17,7 @@ from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
-from jobrunner.dataset.nodes import LimitNode, ReadNode, reads_of
+from jobrunner.dataset.nodes import LimitNode, ReadNode, RepartitionNode, reads_of
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.planning.estimates import RECORDS_MAX
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -87,7 +87,7 @@ def is_quick_to_display(plan: ResolvedPlan) -> bool:
 
 def _rows_needed(edge: PlanEdge, needed: Set[str]) -> Set[str]:
     """Return `_ALL_ROWS` if a node reads this input to its end, given what is `needed` of the node."""
-    if edge.use.shuffles:
+    if edge.use.shuffles or isinstance(edge.node, RepartitionNode):
         return _ALL_ROWS
     if isinstance(edge.node, LimitNode) and edge.node.count <= _DISPLAY_ROWS_MAX:
         return set()

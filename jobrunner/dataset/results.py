@@ -49,7 +49,16 @@ from jobrunner.dataset.local_execution import (
     schemaless_bytes,
 )
 from jobrunner.dataset.materialized import RecordDecoder, decode_batches, stored_fields
-from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, StoredFields, provenance_of, reads_of, whole_plan
+from jobrunner.dataset.nodes import (
+    DecodeNode,
+    LimitNode,
+    ReadNode,
+    RepartitionNode,
+    StoredFields,
+    provenance_of,
+    reads_of,
+    whole_plan,
+)
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import CallSite, Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
@@ -472,6 +481,8 @@ def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
 def _is_scan(node: LimitNode) -> bool:
     """Return whether a limit follows a source with only filters and projections in between."""
     _, *between, _ = topological(node)
+    if any(isinstance(step, RepartitionNode) for step in between):
+        return False
     return len(between) < FUSED_OPERATORS_MAX // 2 and all(map(only_filters_or_projects, between))
 
 

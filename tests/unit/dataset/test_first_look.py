@@ -34,6 +34,7 @@ def flights(request: pytest.FixtureRequest, tmp_path: Path) -> jr.Dataset:
         (lambda rows: rows.select(n=jr.Max("delay").over("origin")), 4_999, True),
         (lambda rows: rows.limit(2_000).groupby("origin").aggregate(n=jr.Count()), 2_000, False),
         (lambda rows: rows.union(rows), 3, False),
+        (lambda rows: rows.repartition(2), 3, True),
     ],
 )
 def test_display_has_true_rows_or_none(
@@ -128,3 +129,8 @@ def test_display_formats_values_as_show_does() -> None:
 def test_name_in_camel_case_suggests_our_method() -> None:
     with pytest.raises(AttributeError, match="use to_pandas"):
         jr.from_items([]).toPandas()  # type: ignore[attr-defined]
+
+
+def test_show_after_repartition(flights: jr.Dataset, capsys: pytest.CaptureFixture[str]) -> None:
+    flights.repartition(2).filter(jr.col("delay") > 40).show(1)
+    assert capsys.readouterr().out.split()[-2:] == ["EWR", "41"]
