@@ -588,12 +588,14 @@ def _preview_html(node: LimitNode) -> str:
     from jobrunner.client.remote.notebook import table_html
     from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
 
-    functions = [function for step in topological(node) for function in step.functions]
+    # The function that decodes materialized records is not the user's.
+    steps = [step for step in topological(node) if not isinstance(step, DecodeNode)]
+    functions = [function for step in steps for function in step.functions]
     if not all(isinstance(function, PolarsFunction) for function in functions):
         return "<p>Call <code>show()</code> to see rows. That runs your functions.</p>"
 
     options: CollectOptions = {"settings": default_settings()}
-    if functions or not _is_scan(node):
+    if not _is_scan(node):
         with default_storage().applied():
             plan = resolve(as_planned_now(node), default_settings())
             if not is_quick_to_display(Compiler(plan).plan):

@@ -134,3 +134,12 @@ def test_name_in_camel_case_suggests_our_method() -> None:
 def test_show_after_repartition(flights: jr.Dataset, capsys: pytest.CaptureFixture[str]) -> None:
     flights.repartition(2).filter(jr.col("delay") > 40).show(1)
     assert capsys.readouterr().out.split()[-2:] == ["EWR", "41"]
+
+
+@pytest.mark.parametrize("method", ["map", "map_batches"])
+def test_display_has_the_materialized_results_of_a_function(method: str) -> None:
+    mapped = getattr(jr.from_items([{"n": 41}]), method)(lambda value: value)
+    stored = mapped.materialize(inline=True)
+
+    assert "<td>41</td>" in stored._repr_html_()
+    assert "<td>82</td>" in stored.union(stored).aggregate(total=jr.Sum("n"))._repr_html_()
