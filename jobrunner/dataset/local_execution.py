@@ -11,11 +11,12 @@ from contextlib import suppress
 
 from jobrunner.client.job import Job
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.data.formats.inputs import FormatWrapper
+from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
+from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
 from jobrunner.dataset.nodes import LimitNode, ReadNode, RepartitionNode, reads_of
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
@@ -95,7 +96,16 @@ def _rows_needed(edge: PlanEdge, needed: Set[str]) -> Set[str]:
 
 
 def _has_local_size(node: ReadNode) -> bool:
-    return isinstance(node.source.format, Items) or any(_local_paths(node))
+    """Return whether `looks_large` can measure a source. A missing file counts as empty, so that a run reports it."""
+    if isinstance(node.source.format, Items):
+        return True
+
+    urls = parse_urls("input", node.source.urls)
+    if not all(map(is_local, urls)):
+        return False
+    if any(_local_paths(node)):
+        return True
+    return isinstance(node.source.format, FileInputFormat) and not list_inputs(urls, may_be_empty=True).files
 
 
 def looks_large(reads: Iterable[ReadNode], *, bytes_max: int = SMALL_BYTES_MAX) -> bool:

@@ -143,3 +143,10 @@ def test_display_has_the_materialized_results_of_a_function(method: str) -> None
 
     assert "<td>41</td>" in stored._repr_html_()
     assert "<td>82</td>" in stored.union(stored).aggregate(total=jr.Sum("n"))._repr_html_()
+
+
+@pytest.mark.parametrize(("name", "problem"), [("typo.txt", "No such file"), ("*.typo", "match")])
+def test_display_of_an_aggregate_names_a_missing_input(tmp_path: Path, name: str, problem: str) -> None:
+    html = jr.read_text(tmp_path / name).aggregate(n=jr.Count())._repr_html_()
+    assert problem in html
+    assert "show()" not in html
