@@ -20,7 +20,8 @@ from jobrunner.dataset.expressions.tree import without_temporary_names
 from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import blame_record
-from jobrunner.support.errors import NonRetryableError
+from jobrunner.support.error_text import NO_SUCH_FIELD
+from jobrunner.support.errors import NonRetryableError, TaskError
 
 # Maps each field name to whether it certainly belongs to the dataset. A field is uncertain if it occurred only in
 # function results that were then filtered out, since these are often error records. A join uses the uncertain fields of
@@ -88,7 +89,7 @@ class FieldReader:
             names = ", ".join(map(repr, fields[:_SHOWN_FIELDS]))
             fail_provisionally(
                 missing_field_key(self._method, *self._parents, name),
-                f"{self._place}: no record has the field {name!r}",
+                f"{self._place}: {NO_SUCH_FIELD} {name!r}",
                 f"; one record has the fields {names:.500}" if fields else "; one record has no fields at all",
             )
         return None
@@ -97,6 +98,11 @@ class FieldReader:
 def missing_field_key(method: str, *path: str) -> str:
     """Return the key of the provisional error that no record has a field which the call `method` reads."""
     return repr(("field", method, *map(str.__str__, path)))
+
+
+def is_missing_field(error: TaskError) -> bool:
+    """Return whether a job failed because a field was in none of the records that it read."""
+    return NO_SUCH_FIELD in error.message
 
 
 class FieldStep(msgspec.Struct, frozen=True, kw_only=True):

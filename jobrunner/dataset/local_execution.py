@@ -76,14 +76,23 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
 
 def is_quick_to_display(plan: ResolvedPlan) -> bool:
     """Return whether the sources of an optimized plan are known to be small, except those that a limit cuts short."""
-    needs = trace_back(plan.root, _ALL_ROWS, _rows_needed)
-    whole_reads = [node for node in reads_of(plan.root) if needs[node]]
+    whole_reads = _whole_reads(plan)
     typed_bytes = sum(_source_bytes(plan.pruned_source(node)) for node in whole_reads if node in plan.scans)
 
     schemaless = [node for node in whole_reads if node not in plan.scans]
     if typed_bytes > _DISPLAY_BYTES_MAX or not all(map(_has_local_size, schemaless)):
         return False
     return not looks_large(schemaless, bytes_max=_DISPLAY_BYTES_MAX - typed_bytes)
+
+
+def is_cut_short(plan: ResolvedPlan) -> bool:
+    """Return whether a small limit may stop reading a source before its end."""
+    return len(_whole_reads(plan)) < len(reads_of(plan.root))
+
+
+def _whole_reads(plan: ResolvedPlan) -> list[ReadNode]:
+    needs = trace_back(plan.root, _ALL_ROWS, _rows_needed)
+    return [node for node in reads_of(plan.root) if needs[node]]
 
 
 def _rows_needed(edge: PlanEdge, needed: Set[str]) -> Set[str]:

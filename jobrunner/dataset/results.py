@@ -40,8 +40,10 @@ from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
+from jobrunner.dataset.fields import is_missing_field
 from jobrunner.dataset.local_execution import (
     SMALL_BYTES_MAX,
+    is_cut_short,
     is_quick_to_display,
     looks_large,
     needs_cluster,
@@ -104,6 +106,10 @@ _UNSHARED_DIRECTORY_MESSAGE = (
     "output: collect(), materialize() and the like put their result in a temporary directory, which the workers' hosts "
     "cannot see; set the cluster's output.temporary_url to storage that they share with this machine, or name a new "
     'directory there, as in output="s3://bucket/tmp/1"'
+)
+_LATE_FIELD_NOTE = (
+    "only the first rows were needed, so the rest of the input may not have been read; if the field occurs later, "
+    "name it in the source's columns= or schema="
 )
 
 
@@ -326,6 +332,8 @@ class Runs:
             except TaskError as error:
                 if error.fields.get("is_output_denied") and not options.get("output"):
                     raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
+                if is_missing_field(error) and is_cut_short(compiled.optimized):
+                    error.add_note(_LATE_FIELD_NOTE)
                 raise
             self._remember(compiled, result)
             yield result
@@ -580,7 +588,8 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
         parts.append(f"<p>Plan</p><pre>{escape(Runs(node).explain())}</pre>")
         parts.insert(0, _preview_html(limited))
     except JobrunnerError as error:
-        parts.append(f"<pre>{escape(error.message)}</pre>")
+        text = "\n".join([error.message, *getattr(error, "__notes__", ())])
+        parts.append(f"<pre>{escape(text)}</pre>")
     return "".join(parts)
 
 
@@ -594,19 +603,13 @@ def _preview_html(node: LimitNode) -> str:
     if not all(isinstance(function, PolarsFunction) for function in functions):
         return "<p>Call <code>show()</code> to see rows. That runs your functions.</p>"
 
-    options: CollectOptions = {"settings": default_settings()}
-    if not _is_scan(node):
-        with default_storage().applied():
-            plan = resolve(as_planned_now(node), default_settings())
-            if not is_quick_to_display(Compiler(plan).plan):
-                return "<p>Call <code>show()</code> to see rows. That reads the whole input.</p>"
-        # A single task stops reading as soon as a limit is reached.
-        options |= {"inline": True, "slots": 1, "mappers": 1}
+    if not _is_quick(node):
+        return "<p>Call <code>show()</code> to see rows. That reads the whole input.</p>"
 
     # The size of the input does not show that a join multiplies rows, or that a filter rarely matches.
     try:
         with time_limit(_PREVIEW_S):
-            records = Runs(node).first_rows(node, options)
+            records = _preview_rows(node)
     except OutOfTime:
         return f"<p>Call <code>show()</code> to see rows. They were not ready after {_PREVIEW_S} seconds.</p>"
 
@@ -618,3 +621,31 @@ def _preview_html(node: LimitNode) -> str:
     names, rows = _as_rows(records)
     caption = f"The first {PREVIEW_ROWS} rows" if len(rows) == PREVIEW_ROWS else counted(len(rows), "row")
     return table_html(names, ([row.get(name) for name in names] for row in rows), caption)
+
+
+def _is_quick(node: LimitNode) -> bool:
+    if _is_scan(node):
+        return True
+    with default_storage().applied():
+        plan = resolve(as_planned_now(node), default_settings())
+        return is_quick_to_display(Compiler(plan).plan)
+
+
+def _preview_rows(node: LimitNode) -> pa.Table | list[object]:
+    try:
+        return _first_rows_in_process(node)
+    except TaskError as error:
+        # The field may occur later in the input. A repartition keeps the limit from ending the read early.
+        all_rows = RepartitionNode(node.call, node.inputs, tasks=1)
+        after_all_rows = replace(node, inputs=(all_rows,))
+        if not (is_missing_field(error) and _is_quick(after_all_rows)):
+            raise
+    return _first_rows_in_process(after_all_rows)
+
+
+def _first_rows_in_process(node: LimitNode) -> pa.Table | list[object]:
+    options: CollectOptions = {"settings": default_settings()}
+    if not _is_scan(node):
+        # A single task stops reading as soon as a limit is reached.
+        options |= {"inline": True, "slots": 1, "mappers": 1}
+    return Runs(node).first_rows(node, options)

@@ -7,6 +7,7 @@ _SHOWN_CHARACTERS_MAX = 80
 
 DURATION_FIX = "use its total_seconds(), or in a dataset col(name) / timedelta(seconds=1)"
 DROP_RECORDS = "map() keeps a None that its function returns; to drop records, use flat_map() or filter()"
+NO_SUCH_FIELD = "no record has the field"
 AMBIGUOUS_FLOAT = 'the type "float" has 32 bits in Arrow but 64 in Python; write "float64" or "float32"'
 
 

@@ -50,7 +50,7 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
 from jobrunner.engine.functions.user_function import prepare_callable
-from jobrunner.support.error_text import first_few
+from jobrunner.support.error_text import NO_SUCH_FIELD, first_few
 from jobrunner.support.system.imports import pc
 
 _SHOWN_NAMES = 20
@@ -165,7 +165,7 @@ def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.
     if len(array):
         try:
             if field not in names:
-                message = f"{invocation.call}: no value has the field {field!r}"
+                message = f"{invocation.call}: {NO_SUCH_FIELD} {field!r}"
                 fail_provisionally(key, message, f"; {suggest_names(field, names)}")
                 return pa.nulls(len(array))
 

@@ -150,3 +150,29 @@ def test_display_of_an_aggregate_names_a_missing_input(tmp_path: Path, name: str
     html = jr.read_text(tmp_path / name).aggregate(n=jr.Count())._repr_html_()
     assert problem in html
     assert "show()" not in html
+
+
+@pytest.fixture
+def with_late_fields(tmp_path: Path) -> Path:
+    (tmp_path / "1.jsonl").write_text('{"id": 1, "user": {"name": "a"}}\n' * 20)
+    (tmp_path / "2.jsonl").write_text('{"id": 2, "user": {"name": "b", "age": 3}, "late": 4}\n')
+    return tmp_path
+
+
+@pytest.mark.parametrize("field", [jr.col("late"), jr.col("user").struct.field("age")], ids=["top", "nested"])
+def test_display_finds_a_field_that_the_first_rows_lack(with_late_fields: Path, field: jr.Expression) -> None:
+    html = jr.read_json(with_late_fields).select("id", value=field)._repr_html_()
+    assert html.count("<tr><td>1</td><td>None</td></tr>") == 10
+
+
+def test_error_about_a_field_says_if_input_was_left_unread(with_late_fields: Path) -> None:
+    rows = jr.read_json(with_late_fields)
+    with pytest.raises(jr.TaskError, match="columns="):
+        rows.select("late").show(1)
+    with mock.patch.object(local_execution, "_DISPLAY_BYTES_MAX", 100):
+        assert "columns=" in rows.select("late")._repr_html_()
+    assert jr.read_json(with_late_fields, columns=["id", "late"]).select("late").take(1) == [{"late": None}]
+
+    html = rows.select("typo")._repr_html_()
+    assert "no record has the field" in html
+    assert "columns=" not in html
