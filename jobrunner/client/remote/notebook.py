@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from jobrunner.commit.reader import open_output
 from jobrunner.protocol.operations import by_operation
-from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.status import JobStatus, trial_warning_of
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.system.clock import parse_rfc3339, wall_ms
 
@@ -105,6 +105,8 @@ def output_html(status: JobStatus) -> str | None:
         return None
     records = sum(part.records for part in output.parts)
     caption = f"{min(_ROWS, records)} of {records} rows in {status.output}"
+    if warning := trial_warning_of(status):
+        caption += f" (a trial, {warning})"
     return table_html(table.column_names, zip(*table.to_pydict().values(), strict=True), caption)
 
 

@@ -176,3 +176,10 @@ def test_error_about_a_field_says_if_input_was_left_unread(with_late_fields: Pat
     html = rows.select("typo")._repr_html_()
     assert "no record has the field" in html
     assert "columns=" not in html
+
+
+def test_display_of_a_trial_says_so(tmp_path: Path) -> None:
+    total = jr.from_items(range(100)).aggregate(n=jr.Count())
+
+    assert "first 5 records" in total.write_parquet(tmp_path / "some", limit=5, inline=True)._repr_html_()
+    assert "limited" not in total.write_parquet(tmp_path / "all", inline=True)._repr_html_()
