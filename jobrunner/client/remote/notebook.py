@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from decimal import Decimal
 from html import escape
 from urllib.parse import urlsplit
 
@@ -122,7 +123,7 @@ def _row_html(row: Iterable[object]) -> str:
 
 
 def _cell(value: object) -> str:
-    text = str(value)
+    text = f"{value:f}" if isinstance(value, Decimal) else str(value)
     if len(text) > _CHARS_MAX:
         text = f"{text[:_CHARS_MAX]} ..."
     return escape(text)

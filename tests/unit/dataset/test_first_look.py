@@ -4,6 +4,7 @@ import os
 import traceback
 from collections.abc import Callable
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from pathlib import Path
 from unittest import mock
 
@@ -122,8 +123,8 @@ def test_display_has_the_rows_of_polars_expressions() -> None:
 
 
 def test_display_formats_values_as_show_does() -> None:
-    html = jr.from_arrow(pa.table({"day": [date(2027, 1, 3)]}))._repr_html_()
-    assert "<td>2027-01-03</td>" in html
+    html = jr.from_arrow(pa.table({"day": [date(2027, 1, 3)], "rate": [Decimal("0E-8")]}))._repr_html_()
+    assert "<td>2027-01-03</td><td>0.00000000</td>" in html
 
 
 def test_name_in_camel_case_suggests_our_method() -> None:
