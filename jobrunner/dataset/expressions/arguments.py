@@ -103,19 +103,26 @@ def literal_value(value: Any) -> object:
     if library == "pandas" and type(value).__name__ in ("NaTType", "NAType"):
         return None
 
-    has_nanoseconds = getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0)
-    # The durations of other libraries may count calendar months.
-    if library == "pandas" and isinstance(value, timedelta) and not has_nanoseconds:
-        return timedelta(value.days, value.seconds, value.microseconds)
-    if isinstance(value, date | time) and not has_nanoseconds:
-        return _without_subclass(value)
+    if isinstance(value, date | time | timedelta):
+        return _without_subclass(value, library)
 
     allowed = "None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those"
     raise SpecError(f"{value!r:.200} of type {type(value).__name__} cannot be a constant; use {allowed}")
 
 
-def _without_subclass(value: date | time) -> object:
+def _without_subclass(value: date | time | timedelta, library: str) -> object:
     """Convert an instance of a subclass, such as those of pandas, Pendulum and freezegun, to the standard class."""
+    if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
+        raise SpecError(f"the constant {value!r:.200} has nanoseconds; round it to microseconds")
+
+    if isinstance(value, timedelta):
+        if library != "pandas":
+            raise SpecError(
+                f"the constant {value!r:.200} is of a subclass of timedelta, which may count calendar months; "
+                "use a plain datetime.timedelta"
+            )
+        return timedelta(value.days, value.seconds, value.microseconds)
+
     standard: Any = standard_base(type(value))
     fields = {name: getattr(value, name) for name in _TEMPORAL_FIELDS if hasattr(standard, name)}
     return standard(**fields)

@@ -3,7 +3,7 @@
 import os
 import traceback
 from collections.abc import Callable
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from unittest import mock
@@ -184,3 +184,16 @@ def test_display_of_a_trial_says_so(tmp_path: Path) -> None:
 
     assert "first 5 records" in total.write_parquet(tmp_path / "some", limit=5, inline=True)._repr_html_()
     assert "limited" not in total.write_parquet(tmp_path / "all", inline=True)._repr_html_()
+
+
+def test_refusal_of_a_temporal_constant_gives_its_reason() -> None:
+    pd = pytest.importorskip("pandas")
+
+    class Period(timedelta):
+        pass
+
+    with pytest.raises(jr.SpecError, match="subclass of timedelta"):
+        jr.lit(Period(days=1))
+    for value in (pd.Timestamp(1), pd.Timedelta(1)):
+        with pytest.raises(jr.SpecError, match="has nanoseconds"):
+            jr.lit(value)
