@@ -42,7 +42,8 @@ def notebook_progress(ui_url: str) -> Iterator[Callable[[JobStatus], None] | Non
     `ui_url` is the start page of the cluster's web UI, or "" if a browser cannot open it directly.
     """
     if _is_jupyter():
-        yield _jupyter_progress(ui_url)
+        with _jupyter_progress(ui_url) as show:
+            yield show
     elif _is_marimo():
         with sys.modules["marimo"].status.spinner() as spinner:
             yield lambda status: spinner.update(subtitle=_progress_html(status, ui_url))
@@ -50,20 +51,28 @@ def notebook_progress(ui_url: str) -> Iterator[Callable[[JobStatus], None] | Non
         yield None
 
 
-def _jupyter_progress(ui_url: str) -> Callable[[JobStatus], None]:
+@contextmanager
+def _jupyter_progress(ui_url: str) -> Iterator[Callable[[JobStatus], None]]:
     handle = sys.modules["IPython"].display.DisplayHandle()
-    shown = None
+    shown: dict[str, str] = {}
 
     def show(status: JobStatus) -> None:
         nonlocal shown
         data = {"text/plain": _progress_text(status), "text/html": _progress_html(status, ui_url)}
-        if shown is None:
+        if not shown:
             handle.display(data, raw=True)
         elif data != shown:
             handle.update(data, raw=True)
         shown = data
 
-    return show
+    try:
+        yield show
+    except KeyboardInterrupt:
+        # The cell would otherwise go on saying that the job is running.
+        if shown:
+            final = {mime_type: f"Interrupted. The last status was: {text}" for mime_type, text in shown.items()}
+            handle.update(final, raw=True)
+        raise
 
 
 def _progress_text(status: JobStatus) -> str:

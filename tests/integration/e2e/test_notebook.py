@@ -33,6 +33,16 @@ CELLS = [
     "import sqlite3\nconfig = {'database': sqlite3.connect(':memory:')}\nconfig['database']",
     "numbers.map(lambda number: len(config)).collect(masters=1)",
     "%run script.py\n%run script.py",
+    # Interrupts the kernel once, when the progress is first updated.
+    "import signal, time\n"
+    "publisher = get_ipython().display_pub\n"
+    "def interrupt(message):\n"
+    "    if message['msg_type'] == 'update_display_data':\n"
+    "        publisher.unregister_hook(interrupt)\n"
+    "        signal.raise_signal(signal.SIGINT)\n"
+    "    return message\n"
+    "publisher.register_hook(interrupt)\n"
+    "numbers.map(lambda number: time.sleep(600)).collect(masters=1)",
 ]
 
 SCRIPT = """
@@ -81,7 +91,7 @@ def outputs(tmp_path: Path) -> list[list[Any]]:
 
 def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]], tmp_path: Path) -> None:
     """Cells must not show master logs, raw result fields or jobrunner's internal frames."""
-    good, bad, printed, refused, _, refused_after_display, rerun = outputs
+    good, bad, printed, refused, _, refused_after_display, rerun, interrupted = outputs
     assert [output.output_type for output in good] == ["display_data", "execute_result"], good
     assert good[0].data["text/plain"].startswith("words committed: map 1/1, reduce ")
     assert re.search(r'0:\d\d:\d\d elapsed, <a href="http://\S+/\?job=j-\w+#t=', good[0].data["text/html"])
@@ -107,6 +117,9 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
     (error,) = refused_after_display
     assert error.evalue.startswith("global 'config' of __main__ cannot be sent")
     assert "".join(output.text for output in rerun) == "[2]\n[2]\n"
+
+    assert interrupted[0].data["text/html"].startswith("Interrupted")
+    assert interrupted[-1].ename == "KeyboardInterrupt"
 
 
 def test_dates_are_constants_while_time_is_frozen() -> None:
