@@ -25,6 +25,8 @@ CELLS = [
     "def look(number):\n"
     "    print('printed', number)\n"
     "    log.info('logged %s', number)\n"
+    "    logging.getLogger('library').setLevel('DEBUG')\n"
+    "    logging.getLogger('library').debug('noise')\n"
     "    warnings.warn(f'warned {number}')\n"
     "    return number\n"
     "numbers = jr.from_items([7])\n"
@@ -110,7 +112,7 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
 
     assert {output.name for output in printed} == {"stderr"}
     shown = "".join(output.text for output in printed)
-    assert [shown.count(line) for line in ("printed 7", "logged 7", "warned 7")] == [1, 1, 1]
+    assert [shown.count(line) for line in ("printed 7", "logged 7", "warned 7", "noise")] == [1, 1, 1, 0]
 
     (error,) = refused
     assert error.evalue.startswith("global 'logger' of __main__ cannot be sent")

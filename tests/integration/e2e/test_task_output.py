@@ -30,10 +30,12 @@ noisy = logging.getLogger("noisy.child")
 def log(number):
     mine.info("mine")
     noisy.warning("noisy")
+    logging.getLogger("named.child").debug("named")
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     logging.getLogger("noisy").setLevel(logging.ERROR)
+    logging.getLogger("named").setLevel(logging.DEBUG)
     jr.from_items([1]).map(log).collect(masters=1)
 """
 
@@ -77,4 +79,4 @@ def test_tasks_get_raised_and_lowered_log_levels(tmp_path: Path) -> None:
     (tmp_path / "levels.py").write_text(LOGGING)
     lines = run_python(tmp_path, "levels.py").stderr.splitlines()
 
-    assert [line.split()[-1] for line in lines if line.startswith("[")] == ["mine"]
+    assert [line.split()[-1] for line in lines if line.startswith("[")] == ["mine", "named"]

@@ -136,8 +136,13 @@ def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
 
 
 def read_log_levels(loggers: Iterable[logging.Logger]) -> dict[str, int]:
-    """Return the levels, by logger name, that the program has set for these loggers, their ancestors and the root."""
-    levels = {each.name: each.level for each in map(_source_of_level, (logging.root, *loggers))}
+    """Return the levels, by logger name, that are in effect for these loggers and for all that reach a handler."""
+    # A library with its own class of logger must be the first to create it, which may be after the levels are applied.
+    existing = list(logging.root.manager.loggerDict.values())
+    with_handler = [each for each in existing if type(each) is logging.Logger and each.hasHandlers()]
+    sources = [each for each in with_handler if each.level != logging.NOTSET]
+    sources += map(_source_of_level, (logging.root, *loggers))
+    levels = {each.name: each.level for each in sources}
 
     # A task that configures logging itself keeps its own level, unless the program has chosen one.
     if logging.root.level == logging.WARNING:
@@ -157,7 +162,13 @@ def apply_log_levels(levels: Mapping[str, int]) -> None:
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
 
+    # A library may lower its own level, and expect silence as long as the program adds no handler.
+    def is_wanted(record: logging.LogRecord) -> bool:
+        source = _source_of_level(logging.getLogger(record.name))
+        return record.levelno >= logging.WARNING or source.name in levels or logging.root.name in levels
+
     # The submitter's handlers are not sent, and Python's fallback would drop everything below a warning.
     is_verbose = any(level < logging.WARNING for level in levels.values())
     if is_verbose and logging.lastResort is not None:
         logging.lastResort.setLevel(logging.NOTSET)
+        logging.lastResort.filters = [is_wanted]
