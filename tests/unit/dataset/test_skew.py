@@ -140,6 +140,9 @@ def source(kind: str, values: list[tuple[object, ...]], directory: Path) -> jr.D
 @pytest.mark.parametrize("examples", [3, pytest.param(25, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("kind", ["table", "records"])
 @pytest.mark.parametrize("step", STEPS)
+@pytest.mark.ci_cases(
+    "*-table-*", "totals by key-*", "row number-*", "top ranks-*", "distinct by key-*", "*aggregate-*"
+)
 @pytest.mark.long
 def test_divided_plan_equals_plain_plan(tmp_path: Path, step: str, kind: str, examples: int) -> None:
     @settings(max_examples=examples, deadline=None)
