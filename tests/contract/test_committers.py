@@ -13,12 +13,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import fsspec
 import pytest
 
 from jobrunner.commit.committer import OutputRequest, retract_job
 from jobrunner.commit.directory.committer import DirectoryCommitter
+from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
 from jobrunner.data.storage import capabilities
@@ -194,6 +196,17 @@ def test_steps_are_idempotent(output: Output) -> None:
     job.publish(winners)
     assert job.retract() == "published"
     assert output.lines() == whole(1) and output.leftovers() == []
+
+
+def test_late_access_check_creates_no_directory(output: Output) -> None:
+    """A stale attempt checks its access when it fails, and may be killed before it can delete a probe."""
+    job = output.job()
+    job.publish(prepare(job))
+    job.clean_up()
+
+    with mock.patch.object(RenameDisk, "mkdir") as mkdir:
+        job.check_writable(thorough=True)
+    mkdir.assert_not_called()
 
 
 def test_submitter_deletes_the_sentinel_that_no_worker_can_see(output: Output) -> None:

@@ -128,12 +128,14 @@ class DirectoryCommitter(OutputCommitter):
 
         sentinel = staging.find_sentinel(paths, disk)
         directories = [os.path.dirname(sentinel or paths.output)]
-        if thorough and disk.stat(paths.temporary) is not None:
+        tests_staging = thorough and disk.stat(paths.temporary) is not None
+        if tests_staging:
             directories += [paths.parent, paths.temporary]
         if isinstance(disk, PosixDisk):
             for directory in directories:
                 _check_permission(directory)
-        elif thorough:
+        # After the job's cleanup, nothing would delete the probe of a stale attempt that is killed.
+        elif tests_staging or (thorough and sentinel is not None):
             probe = os.path.join(directories[-1], f".probe-{uuid.uuid4().hex}")
             disk.mkdir(probe)
             disk.remove_tree(probe)
