@@ -3,6 +3,7 @@
 import contextlib
 import json
 import shutil
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
@@ -14,9 +15,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import check_daemon_directory, node_directory, with_certificates_in
 from jobrunner.cluster.ray.head import UV_HOOK_VARIABLE, import_ray, last_error
-from jobrunner.cluster.ray.nodes import (
-    Resources,
-)
+from jobrunner.cluster.ray.nodes import RayBundle, Resources
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
@@ -146,6 +145,7 @@ class CallerGroup(msgspec.Struct, frozen=True):
     id: str
     bundles: Sequence[Resources]
     captures_children: bool
+    caller_resources: Resources  # What the caller itself holds, in one of the bundles.
 
     @classmethod
     def current(cls) -> "CallerGroup | None":
@@ -153,8 +153,29 @@ class CallerGroup(msgspec.Struct, frozen=True):
         group = ray.util.get_current_placement_group()
         if group is None:
             return None
-        captures = ray.get_runtime_context().should_capture_child_tasks_in_placement_group
-        return cls(group.id.hex(), group.bundle_specs, captures_children=captures)
+
+        context = ray.get_runtime_context()
+        return cls(
+            group.id.hex(),
+            group.bundle_specs,
+            captures_children=context.should_capture_child_tasks_in_placement_group,
+            caller_resources=context.get_assigned_resources(),
+        )
+
+    def fits_beside_caller(self, resources: Resources) -> bool:
+        """Return whether a bundle can hold these resources while the caller holds its own.
+
+        Ray's free resources do not tell, because they include the CPUs of a task whenever it blocks in `ray.get`.
+        """
+        slot = RayBundle(resources)
+        caller = RayBundle(self.caller_resources)
+        both = RayBundle(Counter(resources) + Counter(self.caller_resources))
+
+        # Ray does not say which bundle the caller is in.
+        for_caller = [index for index, bundle in enumerate(self.bundles) if caller.count_in(bundle)]
+        for_slot = [index for index, bundle in enumerate(self.bundles) if slot.count_in(bundle)]
+        fit_apart = any(one != other for one in for_caller for other in for_slot)
+        return fit_apart or any(map(both.count_in, self.bundles))
 
     def reservable(self, resources: Resources) -> dict[str, float]:
         """Return what a slot reserves in this group. Most groups have no memory, which then is only a limit."""

@@ -280,7 +280,7 @@ class Scaler:
         outside = self._pool.bundle(request)
         resources = group.reservable(outside.resources)
         inside = RayBundle(in_group(resources, group.id), outside.selector)
-        fits_one_bundle = any(map(RayBundle(resources).count_in, group.bundles))
+        fits_one_bundle = group.fits_beside_caller(resources)
         if fits_one_bundle and any(node.has_room_for(inside) for node in self._view.nodes.values()):
             self._pool.group_resources[request] = inside.resources
             self._pool.pending = [other for other in self._pool.pending if other.request != request]

@@ -8,8 +8,11 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import jobrunner as jr
+from jobrunner.cluster.ray import head, scaler
+from jobrunner.cluster.ray.nodes import RayView
 
 HERE = Path.cwd()
 SMALL = {"object_store_memory": 80 << 20, "include_dashboard": False}
@@ -140,10 +143,18 @@ def failed_job_resumes_in_the_same_program() -> None:
 
 
 def job_uses_or_names_its_placement_group() -> None:
+    def view_with_idle_groups() -> RayView:
+        """Ray reports a task's CPUs as free while it blocks in `ray.get`. Let the scaler always see that moment."""
+        view = head.ray_view()
+        for node in view.nodes.values():
+            node.free.update({name: amount for name, amount in node.total.items() if "_group_" in name})
+        return view
+
     def trial() -> object:
         rows = jr.from_items([1]).map(lambda number: {"number": number}, memory="600MiB")
         try:
-            return len(rows.collect(ray=True, masters=1, settings={"ray.retry_wait_ms": 3000}))
+            with mock.patch.object(scaler, "ray_view", view_with_idle_groups):
+                return len(rows.collect(ray=True, masters=1, settings={"ray.retry_wait_ms": 3000}))
         except jr.JobrunnerError as error:
             return str(error)
 

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.cluster.ray.nodes import LabelConstraint, PendingRequest, RayBundle, RayNode, RayView, combined, in_group
+from jobrunner.cluster.ray.placement import CallerGroup
 from jobrunner.cluster.ray.pool import PoolLimits, PoolWorker, ResourceGrant, SlotReservation, WorkerPool
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Prioritize, ResizeWorkers
 from jobrunner.master.views.demand import slot_demand
@@ -404,3 +405,13 @@ def test_job_of_the_lowest_priority_gets_a_slot_by_aging() -> None:
     for state in (JobState.RUNNING, JobState.COMMITTED):
         cluster.work(19)
         assert cluster.masters.state.jobs[second].state is state
+
+
+@pytest.mark.parametrize(
+    ("bundles", "caller", "slot", "fits"),
+    [([2], 2, 1, False), ([2], 1, 1, True), ([1, 2], 1, 2, True), ([2, 1], 2, 2, False), ([1], 0, 1, True)],
+)
+def test_slot_must_fit_beside_the_caller(bundles: list[int], caller: int, slot: int, *, fits: bool) -> None:
+    held = {"CPU": caller} if caller else {}
+    group = CallerGroup("id", [{"CPU": cpus} for cpus in bundles], captures_children=True, caller_resources=held)
+    assert group.fits_beside_caller({"CPU": slot}) == fits
