@@ -3,7 +3,6 @@
 import contextlib
 import json
 import shutil
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
@@ -15,7 +14,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import check_daemon_directory, node_directory, with_certificates_in
 from jobrunner.cluster.ray.head import UV_HOOK_VARIABLE, import_ray, last_error
-from jobrunner.cluster.ray.nodes import RayBundle, Resources
+from jobrunner.cluster.ray.nodes import RayBundle, Resources, combined
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
@@ -169,7 +168,7 @@ class CallerGroup(msgspec.Struct, frozen=True):
         """
         slot = RayBundle(resources)
         caller = RayBundle(self.caller_resources)
-        both = RayBundle(Counter(resources) + Counter(self.caller_resources))
+        both = RayBundle(combined(resources, self.caller_resources))
 
         # Ray does not say which bundle the caller is in.
         for_caller = [index for index, bundle in enumerate(self.bundles) if caller.count_in(bundle)]
