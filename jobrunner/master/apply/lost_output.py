@@ -23,7 +23,7 @@ suspect task, which is a task that has been interrupted `losses_max` times, even
 exception, several tasks that crash their workers would look like a mass loss.
 """
 
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -420,20 +420,27 @@ def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: 
 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partitions: Sequence[int]) -> None:
-    """Recompute any input of reopened tasks that was lost while no task needed it."""
+    """Recompute any input of reopened tasks that was lost while no task needed it, and the lost input of those."""
     if job.submit.keeps is WorkRetention.CHECKPOINT:
         # Readers find the input in the checkpoint.
         return
-    for edge in stage.spec.edges:
+
+    # The search uses its own stack, because a chain of stages may be deeper than Python's recursion limit.
+    pending = [(edge, partitions) for edge in reversed(stage.spec.edges)]
+    while pending:
+        edge, readers = pending.pop()
         source = job.stages[edge.source]
+        lost = _lost_outputs(state, source)
         if edge.kind == EdgeKind.ONE_TO_ONE:
-            _rerun_lost(state, job, source, set(partitions))
-        else:
-            _rerun_lost(state, job, source, range(source.spec.tasks))
+            lost.intersection_update(readers)
+        if lost:
+            # Every master must reopen the tasks in the same order.
+            reopened = sorted(lost)
+            _reopen(state, job, source, reopened, event="output lost")
+            pending += [(edge, reopened) for edge in reversed(source.spec.edges)]
 
 
-def _rerun_lost(state: MasterState, job: JobRecord, source: StageRecord, partitions: Container[int]) -> None:
-    lost_workers = source.outputs.keys() - state.sessions.live.keys()
-    lost = [partition for owner in lost_workers for partition in source.outputs_at(owner) if partition in partitions]
-    # `lost_workers` is a set, and every master must reopen the tasks in the same order.
-    _rerun(state, job, source, sorted(lost))
+def _lost_outputs(state: MasterState, stage: StageRecord) -> set[int]:
+    """Return the finished tasks of a stage whose output is on a lost worker."""
+    lost_workers = stage.outputs.keys() - state.sessions.live.keys()
+    return {partition for owner in lost_workers for partition in stage.outputs_at(owner)}
