@@ -11,7 +11,7 @@ types, `messages` the decoder, `locations` the encoding of split locations, and 
 options of a run, and `host` describes this machine. `discovery` connects to the masters and follows their
 announcements. `rpc/` has the connections, and knows nothing of the messages. `balancing` chooses the input of each
 reduce task, `advice` explains a slow job, and `operations` groups the status of stages by dataset operation.
-`default_options` holds the options that `configure` has set.
+`default_options` holds the options that `configure` has set, and `stage_graph` checks and indexes a job's stages.
 
 May use: `data` and `support`. Only `discovery`, `host` and `rpc/` touch the network.
 Start reading at `client.py` and `worker.py`.

@@ -163,13 +163,11 @@ def _task_seconds(status: JobStatus) -> float:
 
 def _shuffle_remedy(stages: Sequence[StageStatus], reduce_stages: Sequence[StageStatus]) -> str:
     """Suggest how `reduce_stages` could receive fewer rows, or return "" if there is no suggestion."""
+    combining = {stage.name for stage in stages if any(function.role == "combine" for function in stage.functions)}
     roles = set[str]()
     for stage in reduce_stages:
-        parents = {edge.source for edge in stage.edges}
-        own_roles = {function.role for function in stage.functions}
-        parent_roles = {function.role for parent in stages if parent.name in parents for function in parent.functions}
-        if "combine" not in parent_roles:
-            roles |= own_roles
+        if not any(edge.source in combining for edge in stage.edges):
+            roles |= {function.role for function in stage.functions}
     if "reduce" in roles:
         return "A combiner would make the map output smaller. "
     if "map_groups" in roles:

@@ -1,6 +1,6 @@
 """Messages between clients and masters, and the records that the masters keep. status.py has most responses."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Annotated
 
@@ -11,8 +11,6 @@ from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
     INPUT_PATHS_MAX,
     MAIN_OUTPUT,
-    OUTPUT_NAME,
-    OUTPUT_NAME_RULE,
     RESERVED_OUTPUTS,
     BalancingRule,
     InputPath,
@@ -24,7 +22,6 @@ from jobrunner.protocol.values import (
     TaskKind,
     Value,
 )
-from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
 from jobrunner.support.spec.job_key import JobKey
 from jobrunner.support.spec.notes import StoreTraffic
@@ -102,107 +99,6 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     def reads_extra_partitions(self) -> bool:
         """True if the stage reads header or side partitions, and so does not affect how its parents partition rows."""
         return self.is_side or any(edge.kind == EdgeKind.HEADERS for edge in self.edges)
-
-
-def check_graph(stages: Sequence[StageSpec]) -> None:
-    """Raise SpecError unless the stages are a valid graph, in topological order.
-
-    The state machine applies this check, so changing its rules needs a new LEVEL (see master/state/commands.py).
-    """
-    earlier_stages: dict[StageName, StageSpec] = {}
-    # The number of partitions that the consumers of each stage expect.
-    partitions: dict[StageName, int] = {}
-    consumed: set[StageName] = set()
-    splits = 0
-
-    for stage in stages:
-        if stage.name in earlier_stages:
-            raise SpecError(f"two stages have the name {stage.name}")
-        _check_stage(stage, splits)
-        for edge in stage.edges:
-            _check_edge(stage, edge, earlier_stages)
-            consumed.add(edge.source)
-            if stage.reads_extra_partitions:
-                continue
-            expected = 1
-            if edge.kind == EdgeKind.SHUFFLE:
-                expected = stage.tasks
-            if partitions.setdefault(edge.source, expected) != expected:
-                counts = f"{partitions[edge.source]} and {expected} partitions"
-                raise SpecError(f"stage {edge.source} has one partitioning, but its consumers expect {counts}")
-
-        if stage.reads_splits:
-            splits += stage.tasks
-        earlier_stages[stage.name] = stage
-
-    for stage in stages:
-        if stage.balancing is not None:
-            _check_balancing(stage, stage.balancing, stages)
-        if not stage.final and stage.name not in consumed:
-            raise SpecError(f"stage {stage.name} has no consumer and no output")
-    if not any(stage.final and stage.output == MAIN_OUTPUT for stage in stages):
-        raise SpecError(f"no stage writes the output {MAIN_OUTPUT!r}")
-
-
-def one_to_one_group(stages: Iterable[StageSpec], name: StageName) -> list[StageName]:
-    """Return a stage and its descendants over one-to-one edges. They all have the same number of tasks."""
-    names = [name]
-    for stage in stages:
-        if any(edge.kind == EdgeKind.ONE_TO_ONE and edge.source in names for edge in stage.edges):
-            names.append(stage.name)
-    return names
-
-
-def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
-    """Return whether a reduce stage and its one-to-one descendants may run fewer tasks than planned.
-
-    Output files are numbered consecutively across the final stages, so only the last final stage may shrink.
-    """
-    names = one_to_one_group(stages, name)
-    final_stages = [stage.name for stage in stages if stage.final]
-    if any(final in names for final in final_stages[:-1]):
-        return False
-    edges = [edge for stage in stages if stage.name in names for edge in stage.edges]
-    return all(edge.source in names for edge in edges if edge.kind == EdgeKind.ONE_TO_ONE)
-
-
-def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[StageSpec]) -> None:
-    shuffles = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
-    positions = [position for side in rule.sides for position in side]  # Indexes into `stage.edges`.
-    are_sides_valid = all(rule.sides) and shuffles.issuperset(positions) and len(set(positions)) == len(positions)
-    if not shuffles or stage.is_side or not are_sides_valid:
-        raise SpecError(f"stage {stage.name} has a rule for balancing that does not fit its edges")
-    if rule.coalesces and not may_have_fewer_tasks(stages, stage.name):
-        raise SpecError(f"stage {stage.name} cannot be coalesced, because other stages depend on its number of tasks")
-
-
-def _check_stage(stage: StageSpec, splits_before: int) -> None:
-    kinds = {edge.kind for edge in stage.edges} - {EdgeKind.BROADCAST}
-    allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE}, {EdgeKind.HEADERS})}
-    if kinds not in allowed.get(stage.kind, ()):
-        raise SpecError(
-            f"stage {stage.name} has kind {stage.kind} with edges [{', '.join(sorted(kinds))}], but must be a map with "
-            "input splits or one-to-one edges, or a reduce with shuffle or header edges"
-        )
-    if len(stage.edges) > EDGES_MAX or len(set(stage.edges)) < len(stage.edges):
-        raise SpecError(f"stage {stage.name} has {len(stage.edges)} edges, but may have {EDGES_MAX} distinct edges")
-    first_split = splits_before if stage.reads_splits else 0
-    if stage.first_split != first_split or (kinds and stage.locations):
-        raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")
-    if not OUTPUT_NAME.fullmatch(stage.output):
-        raise SpecError(
-            f"stage {stage.name} writes the output {stage.output[:100]!r}, but names have {OUTPUT_NAME_RULE}"
-        )
-
-
-def _check_edge(stage: StageSpec, edge: Edge, earlier_stages: Mapping[StageName, StageSpec]) -> None:
-    source = earlier_stages.get(edge.source)
-    if source is None or source.final:
-        raise SpecError(f"stage {stage.name} has an edge from {edge.source[:100]}, not from an earlier non-final stage")
-    if edge.kind == EdgeKind.ONE_TO_ONE and source.tasks != stage.tasks:
-        raise SpecError(f"stage {stage.name} must have {source.tasks} tasks like {source.name}, not {stage.tasks}")
-    if edge.kind == EdgeKind.HEADERS and stage.tasks != 1:
-        raise SpecError(f"stage {stage.name} reads headers, so it must have one task, not {stage.tasks}")
 
 
 class HostRules(Value, frozen=True):

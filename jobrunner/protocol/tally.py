@@ -16,6 +16,7 @@ The tally is replicated state, so it depends only on the order of the reports.
 """
 
 import struct
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
 from operator import itemgetter
 
@@ -308,15 +309,28 @@ class JobTally(msgspec.Struct, array_like=True):
             return ""
         return f"{counted(rows, 'row')} to write is fewer than min_rows = {min_rows}, so nothing was committed"
 
+    @property
+    def has_pending_errors(self) -> bool:
+        """Whether some task has reported failed calls or a provisional error, which complete stages may confirm."""
+        return bool(self.failing) or any(stage.provisional_errors for stage in self.stages.values())
+
     def confirmed_error(self, parents: Mapping[str, Iterable[str]], complete: Container[str]) -> tuple[str, str] | None:
         """Return the stage and message of a provisional error that can no longer be dismissed, or None.
 
         `parents` has the sources of each stage's edges, in topological order.
         """
         reporting = [name for name, stage in self.stages.items() if stage.provisional_errors]
-        for name, witnesses in _complete_with_parallel(reporting, parents, complete):
+        if not reporting:
+            return None
+
+        dismissing = defaultdict[str, int](int)  # For each key, the stages that have dismissed it, as a bit mask.
+        for position, name in enumerate(parents):
+            for key in self.of_stage(name).dismissed:
+                dismissing[key] |= 1 << position
+
+        for name, downstream in _complete_with_parallel(reporting, parents, complete):
             for key, message in sorted(self.stages[name].provisional_errors.items(), key=itemgetter(1), reverse=True):
-                if not any(key in self.of_stage(other).dismissed for other in witnesses):
+                if not dismissing[key] & ~downstream:
                     return name, message
         return None
 
@@ -355,17 +369,27 @@ def _count_files(totals: dict[str, int], by_file: Mapping[str, int], *, sign: in
 
 def _complete_with_parallel(
     stages: list[str], parents: Mapping[str, Iterable[str]], complete: Container[str]
-) -> Iterator[tuple[str, list[str]]]:
-    """Yield each stage with all that are not downstream of it, once it and the parallel ones are complete."""
+) -> Iterator[tuple[str, int]]:
+    """Yield each of `stages` and the stages downstream of it, once it and the parallel ones are complete.
+
+    Bit N of a set of stages stands for stage N of `parents`. Python's sets would take quadratic time in a long chain.
+    """
     if not stages:
         return
-    ancestors: dict[str, set[str]] = {}
-    for name, sources in parents.items():
-        ancestors[name] = set(sources).union(*(ancestors[source] for source in sources))
+
+    bits = {name: 1 << position for position, name in enumerate(parents)}
+    edges = [(source, name) for name, sources in parents.items() for source in sources]
+    upstream = dict.fromkeys(parents, 0)
+    for source, reader in edges:
+        upstream[reader] |= bits[source] | upstream[source]
+    downstream = dict.fromkeys(parents, 0)
+    for source, reader in reversed(edges):
+        downstream[source] |= bits[reader] | downstream[reader]
+
+    incomplete = sum(bit for name, bit in bits.items() if name not in complete)
     for name in sorted(stages, reverse=True):
-        parallel = [other for other in parents if other not in ancestors[name] and name not in ancestors[other]]
-        if all(other in complete for other in parallel):
-            yield name, [*parallel, *sorted(ancestors[name])]
+        if not incomplete & ~(upstream[name] | downstream[name]):
+            yield name, downstream[name]
 
 
 def _phases(stages: list[StageTally]) -> dict[str, PhaseTotals]:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from jobrunner.engine.functions.reducers import is_built_in_reducer
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.graph.stages import JobGraph, Stage
-from jobrunner.protocol.client import StageSpec, may_have_fewer_tasks, one_to_one_group
+from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import BalancingRule
 
 # Rows may take this many times more space in memory than in a block file.
@@ -22,6 +23,7 @@ def balancing_rules(
 ) -> dict[str, BalancingRule]:
     """Return the balancing rule of each stage that has one. If `coalesce_bytes` is 0, no stage coalesces."""
     stages = {stage.name: stage for stage in graph.stages}
+    spec_graph = StageGraph(specs)
     # A coalesced task should not spill.
     bytes_max = max(coalesce_bytes, buffer_bytes // _MEMORY_FACTOR)
     rules = dict[str, BalancingRule]()
@@ -31,9 +33,9 @@ def balancing_rules(
             continue
         stage = stages[spec.name]
         rule = BalancingRule()
-        if coalesce_bytes and stage.may_coalesce and may_have_fewer_tasks(specs, spec.name):
+        if coalesce_bytes and stage.may_coalesce and spec_graph.may_have_fewer_tasks(spec.name):
             bytes_min = max(1, coalesce_bytes // max(1, stage.useful_tasks))
-            if any(_calls_user_code(stages[name]) for name in one_to_one_group(specs, spec.name)):
+            if any(_calls_user_code(stages[name]) for name in spec_graph.one_to_one_group(spec.name)):
                 # A user's function may be slow even on a small input.
                 bytes_min = 1
             rule = BalancingRule(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)

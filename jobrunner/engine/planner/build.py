@@ -27,8 +27,9 @@ from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.engine.planner.task_goals import small_task_count
 from jobrunner.engine.planner.workloads import shuffles_before_expensive_calls, workloads_of
-from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention, check_graph
+from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention
 from jobrunner.protocol.secret_masking import mask_params
+from jobrunner.protocol.stage_graph import check_graph
 from jobrunner.protocol.status import limit_note
 from jobrunner.protocol.values import DEFAULT_QUEUE, FIELDS_OUTPUT, MAIN_OUTPUT, Priority, ResourceRequest, TaskKind
 from jobrunner.support.encoding.integers import divide_up

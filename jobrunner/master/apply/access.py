@@ -47,7 +47,7 @@ def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
     """Return the job's input paths. A job that reads no files has a single placeholder path."""
     if job.submit.rules.inputs:
         return job.submit.rules.inputs
-    return (InputPath("its input", 0, 0, sum(stage.spec.tasks for stage in job.split_stages)),)
+    return (InputPath("its input", 0, 0, job.graph.split_count),)
 
 
 def _url_of(job: JobRecord, path: int) -> str:
@@ -86,7 +86,8 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
 
 def _confirmed_paths(job: JobRecord) -> int:
     """Return the bit mask of paths that at least one worker has accessed successfully."""
-    if any(stage.ends.get(EndCause.DONE) for stage in job.split_stages):
+    # The first task to finish has read a split.
+    if job.tally.stages:
         return checked_paths(job, TaskKind.MAP)
     is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
     if is_set_up:

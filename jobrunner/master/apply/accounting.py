@@ -33,11 +33,14 @@ def add_to_tally(
     *,
     is_rerun: bool,
 ) -> None:
+    """Count an accepted attempt, and fail the job if it now has too many counters or bad records."""
     has_grown = job.tally.add(item, is_rerun=is_rerun)
     if has_grown and (error_text := counters_error(job.tally)):
         state.fail_job(job, JobError("counters", error_text, str(item.attempt.task)))
     if stage.spec.locations and not is_rerun:
         count_locality(state, job, stage, item.attempt.partition, worker)
+    if error_text := job.tally.bad_records_error(job.submit.bad_records_max):
+        state.fail_job(job, JobError("bad_records", error_text, str(item.attempt.task)))
 
 
 def counters_error(tally: JobTally) -> str:
@@ -53,26 +56,22 @@ def counters_error(tally: JobTally) -> str:
     )
 
 
-def check_tally(
-    state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
-) -> None:
-    """Fail the job for too many bad records, or for an error that spans tasks, such as a field that no record has."""
-    if error_text := job.tally.bad_records_error(job.submit.bad_records_max):
-        state.fail_job(job, JobError("bad_records", error_text, str(item.attempt.task)))
-    if not stage.complete:
+def check_stage_totals(state: MasterState, job: JobRecord) -> None:
+    """Fail a running job for an error that only complete stages can show, such as a field that no record has."""
+    is_sealed = job.all_sealed()
+    if not is_sealed and not job.tally.has_pending_errors:
         return
-    parents = {str(name): [edge.source for edge in other.spec.edges] for name, other in job.stages.items()}
-    complete = {str(name) for name, other in job.stages.items() if other.complete}
-    # Treat all stages as complete, even those with lost output that is no longer needed.
-    if job.all_sealed():
-        complete = set(parents)
+
+    parents = {str(name): [edge.source for edge in stage.spec.edges] for name, stage in job.stages.items()}
+    # In the end, even a stage that has lost output counts as complete, because that output is no longer needed.
+    complete = {str(name) for name, stage in job.stages.items() if stage.complete or is_sealed}
     if error_text := job.tally.failed_calls_error(parents, complete, job.submit):
         state.fail_job(job, JobError("bad_records", error_text))
     elif confirmed_error := job.tally.confirmed_error(parents, complete):
         name, message = confirmed_error
         task = TaskId(job.submit.job, StageName(name), 0)
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
-    elif job.all_sealed() and (error_text := job.tally.min_rows_error(job.submit.min_rows)):
+    elif is_sealed and (error_text := job.tally.min_rows_error(job.submit.min_rows)):
         state.fail_job(job, JobError(EndCause.FATAL, error_text))
 
 

@@ -78,6 +78,7 @@ def fail_attempt(
         return Verdict.ACCEPTED
     if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
         # The next attempt gets more memory, so this failure is not counted.
+        job.enlarged_stages[stage.spec.name] = None
         return Verdict.ACCEPTED
 
     message = failure.message

@@ -7,13 +7,13 @@ the effect of a bug to the job that triggered it.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from copy import copy
 from typing import Any
 
 from msgspec.structs import replace
 
-from jobrunner.master.apply import access, lost_output, transitions
+from jobrunner.master.apply import access, accounting, lost_output, transitions
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state import commands
@@ -34,7 +34,7 @@ from jobrunner.support.errors import (
     SessionEnded,
     SpecError,
 )
-from jobrunner.support.ids import JobId, SessionId
+from jobrunner.support.ids import JobId, SessionId, StageName
 
 # --- fault containment ------------------------------------------------------------------------------------------------
 # The last line of defense: an unexpected exception while a job is being updated fails that job instead of the masters.
@@ -97,6 +97,7 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     job.written = OutputTotals()
     job.exclusions = empty_job.exclusions
     job.losses = empty_job.losses
+    job.enlarged_stages = empty_job.enlarged_stages
     job.version += 1
     other_jobs_tokens = [
         (session, [token for token, running in attempts.items() if running.attempt.job != id])
@@ -345,7 +346,7 @@ def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
 def _assign(state: MasterState, command: commands.Assign) -> Result:
     started = 0
     # Cached per job: assigning a task affects no other stage.
-    open_stages: dict[JobId, list[StageRecord]] = {}
+    open_stages: dict[JobId, set[StageName]] = {}
     # The leader has counted even stale placements as load, so make it recount the load of all these workers.
     state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
@@ -354,8 +355,8 @@ def _assign(state: MasterState, command: commands.Assign) -> Result:
             continue
         job, stage = target
         if placement.job not in open_stages:
-            open_stages[placement.job] = job.open_stages()
-        if stage.state_of(placement.partition) != TaskState.OPEN or stage not in open_stages[placement.job]:
+            open_stages[placement.job] = {other.spec.name for other in job.open_stages()}
+        if stage.state_of(placement.partition) != TaskState.OPEN or placement.stage not in open_stages[placement.job]:
             continue
         with JobErrorBoundary(state, placement.job):
             if transitions.assign(state, job, stage, placement):
@@ -399,6 +400,8 @@ def _end_attempts(state: MasterState, command: commands.EndAttempts) -> Result:
     for item in command.items:
         with JobErrorBoundary(state, item.attempt.job):
             verdicts.append(transitions.end_attempt(state, command.session, item))
+    _check_stage_totals(state, (item.attempt.job for item in command.items))
+
     if not is_live and any(verdict is None for verdict in verdicts):
         raise SessionEnded(f"session {command.session} has ended")
     return [verdict or Verdict.GONE for verdict in verdicts]
@@ -421,7 +424,17 @@ def _offer(state: MasterState, command: commands.Offer) -> Result:
     for block in command.blocks:
         with JobErrorBoundary(state, block.attempt.job):
             keep.append(transitions.offer(state, command.session, block))
+    _check_stage_totals(state, (block.attempt.job for block in command.blocks))
     return keep
+
+
+def _check_stage_totals(state: MasterState, reported: Iterable[JobId]) -> None:
+    """Check each job once for a whole report, because the check reads all stages and a report may complete many."""
+    for id in dict.fromkeys(reported):
+        job = state.active.get(id)
+        if job is not None and job.phase == JobPhase.RUNNING:
+            with JobErrorBoundary(state, id):
+                accounting.check_stage_totals(state, job)
 
 
 def _lose_output(state: MasterState, command: commands.LoseOutput) -> Result:

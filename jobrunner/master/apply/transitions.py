@@ -13,7 +13,7 @@ Map output has no lasting winner, since it is lost with its worker: see lost_out
 """
 
 from jobrunner.master.apply import access, lost_output, retries
-from jobrunner.master.apply.accounting import add_to_tally, check_tally, record_run_statistics
+from jobrunner.master.apply.accounting import add_to_tally, check_stage_totals, record_run_statistics
 from jobrunner.master.apply.output_schemas import reopen_narrow_parts, widen_schema
 from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.commands import Placement
@@ -154,7 +154,6 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     written_bytes = job.written.bytes - bytes_before
     record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=written_bytes)
     add_to_tally(state, job, stage, reporter, item, is_rerun=job.is_counted)
-    check_tally(state, job, stage, item)
     return Verdict.WON
 
 
@@ -166,7 +165,9 @@ def commit(state: MasterState, job: JobRecord) -> bool:
     if job.phase == JobPhase.QUEUED:
         return False
     if job.phase == JobPhase.RUNNING:
-        if not job.may_commit:
+        # The entry that sealed the last partition was not checked if a bug in another job aborted it.
+        check_stage_totals(state, job)
+        if job.ended or not job.may_commit:
             return False
         if reopened := reopen_narrow_parts(state, job):
             for stage, partitions in reopened:
@@ -262,7 +263,6 @@ def _record_output(
     if not is_counted and item.weights is not None and _is_partitioned(job, stage):
         stage.sizes = stage.sizes or PartitionSizes()
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
-    check_tally(state, job, stage, item)
 
     if stage.was_complete and not job.ended:
         # Every task has produced output, so it can be divided among the reducers.
@@ -353,6 +353,8 @@ def _finish(
 
     stage.transition(item.attempt.partition, TaskEvent.FINISHED)
     stage.memory.pop(item.attempt.partition, None)
+    if not stage.has_increased_memory:
+        job.enlarged_stages.pop(stage.spec.name, None)
     stage.exhausted.pop(item.attempt.partition, None)
     if (losses := job.losses.get(stage.spec.name)) is not None:
         losses.pop(item.attempt.partition, None)

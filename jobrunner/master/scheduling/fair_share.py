@@ -223,7 +223,7 @@ class Claimant(msgspec.Struct, eq=False):
 
 def _assigned_slots(job: JobRecord) -> int:
     """Return the slots needed by all of a job's attempts, including queued ones."""
-    if job.requests() == {DEFAULT_REQUEST} and not any(stage.learned_memory_bytes for stage in job.stages.values()):
+    if job.requests() == {DEFAULT_REQUEST} and not job.enlarged_stages:
         return job.running_count
     return sum(running.size.slots for stage in job.stages.values() for running in stage.attempts())
 

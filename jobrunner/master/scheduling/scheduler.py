@@ -429,7 +429,7 @@ class Placer:
 
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
         """Return the workers on the hosts of the job's first split, which may have access when others do not."""
-        blob = next((stage.spec.locations for stage in job.split_stages if stage.spec.locations), None)
+        blob = next((spec.locations for spec in job.submit.stages if spec.locations), None)
         if not blob:
             return set()
         hosts = self._state.blobs.locations(blob).of(0)

@@ -232,8 +232,9 @@ def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
     """Drop a map output's weights (its largest partitions and keys) if they are invalid. They are optional."""
     if item.weights is None:
         return item
-    stages = job.submit.stages if job is not None else []
-    readers = [spec for spec in stages if any(edge.source == item.attempt.stage for edge in spec.edges)]
+    readers = []
+    if job is not None:
+        readers = [job.graph.specs[name] for name, _ in job.graph.edges_from.get(item.attempt.stage, ())]
     partitions = min((spec.tasks for spec in readers if not spec.reads_extra_partitions), default=0)
     if _are_valid(item.weights, partitions):
         return item

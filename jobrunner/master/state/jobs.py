@@ -1,6 +1,7 @@
 """The replicated state of one job: its stages, worker exclusions, counters, errors and event history."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import islice
 
 import msgspec
@@ -28,9 +29,9 @@ from jobrunner.protocol.client import (
     StageSpec,
     SubmitJob,
     add_output_files,
-    one_to_one_group,
 )
 from jobrunner.protocol.run_report import RunReport
+from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import BalancingRule, OutputFile, PartitionShare, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
@@ -223,7 +224,7 @@ class TaskInput(msgspec.Struct, frozen=True):
         return None
 
 
-class JobRecord(msgspec.Struct):
+class JobRecord(msgspec.Struct, dict=True):
     """A job's state. `stages` run user functions; each of `commit_stages` is one task on the output directory."""
 
     submit: SubmitJob
@@ -250,10 +251,16 @@ class JobRecord(msgspec.Struct):
     # Worker losses of each unfinished task. The list is empty if the task was only queued at the lost worker.
     losses: TaskLosses = msgspec.field(default_factory=dict)
     report: RunReport | None = None  # Reported by the task that published the output.
+    # The stages that have `has_increased_memory`, so that no query has to look for them among all stages.
+    enlarged_stages: dict[StageName, None] = msgspec.field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if not self.stages:
             self.stages = {spec.name: StageRecord(spec) for spec in self.submit.stages}
+
+    @cached_property
+    def graph(self) -> StageGraph:
+        return StageGraph(self.submit.stages)
 
     @property
     def state(self) -> JobState:
@@ -268,11 +275,6 @@ class JobRecord(msgspec.Struct):
     def cleaned_up(self) -> bool:
         """Whether the output path is released and the job's record can be dropped."""
         return self.phase in CLEAN_PHASES
-
-    @property
-    def split_stages(self) -> list[StageRecord]:
-        """The stages that read the job's input."""
-        return [stage for stage in self.stages.values() if stage.spec.reads_splits]
 
     @property
     def awaits_first_task(self) -> bool:
@@ -312,7 +314,7 @@ class JobRecord(msgspec.Struct):
         yield from self.commit_stages.values()
 
     def final_stages(self) -> list[StageRecord]:
-        return [stage for stage in self.stages.values() if stage.spec.final]
+        return [self.stages[name] for name in self.graph.final_stages]
 
     def schema_of(self, stage: StageRecord) -> str:
         """Return the schema of the output that a stage writes, or "" if no sealed file has one."""
@@ -339,8 +341,7 @@ class JobRecord(msgspec.Struct):
         return [self.stages[edge.source] for edge in stage.spec.edges]
 
     def edges_from(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
-        stages = self.stages.values()
-        return [(stage, edge.kind) for stage in stages for edge in stage.spec.edges if edge.source == name]
+        return [(self.stages[reader], kind) for reader, kind in self.graph.edges_from[name]]
 
     def readers(self, name: StageName) -> list[StageRecord]:
         """Return the stages that read this stage's output, each once."""
@@ -348,11 +349,7 @@ class JobRecord(msgspec.Struct):
 
     def dependents(self, name: StageName) -> list[StageRecord]:
         """Return the stages that depend on this stage's output, directly or transitively."""
-        reachable = {name: None}
-        for other, stage in self.stages.items():
-            if any(edge.source in reachable for edge in stage.spec.edges):
-                reachable[other] = None
-        return [self.stages[other] for other in reachable if other != name]
+        return [self.stages[other] for other in self.graph.descendants(name)]
 
     def output_needed(self, name: StageName) -> bool:
         """Return whether an unfinished task may still read this stage's output."""
@@ -406,6 +403,7 @@ class JobRecord(msgspec.Struct):
 
         This happens once for each reduce stage, so a rerun of a map changes no task's slice.
         """
+        divided: dict[StageName, StageRecord] = {}
         for reduces in self.readers(maps.spec.name):
             parents = self.shuffle_parents(reduces)
             if reduces.is_balanced or not parents or not all(parent.was_complete for parent in parents):
@@ -413,13 +411,14 @@ class JobRecord(msgspec.Struct):
             reduces.is_balanced = True
             if reduces.spec.balancing is not None:
                 self._choose_slices(reduces, reduces.spec.balancing)
-            for parent in parents:
-                readers = [stage for stage in self.readers(parent.spec.name) if self.shuffle_parents(stage)]
-                if parent.sizes is not None and all(reader.is_balanced for reader in readers):
-                    parent.sizes.keep_largest(max(reader.partitions for reader in readers))
+            divided |= {parent.spec.name: parent for parent in parents}
+
+        for name, parent in divided.items():
+            readers = [stage for stage in self.readers(name) if self.shuffle_parents(stage)]
+            if parent.sizes is not None and all(reader.is_balanced for reader in readers):
+                parent.sizes.keep_largest(max(reader.partitions for reader in readers))
 
     def _choose_slices(self, reduces: StageRecord, rule: BalancingRule) -> None:
-        names = one_to_one_group(self.submit.stages, reduces.spec.name)
         parents = self.parents(reduces)
         sizes = []
         for edge, parent in zip(reduces.spec.edges, parents, strict=True):
@@ -428,8 +427,8 @@ class JobRecord(msgspec.Struct):
             else:
                 sizes.append(PartitionSizes())
         reduces.slices = choose_slices(rule, reduces.spec.tasks, sizes, [parent.spec.tasks for parent in parents])
-        if reduces.slices:
-            for name in names:
+        if 0 < len(reduces.slices) < reduces.spec.tasks:
+            for name in self.graph.one_to_one_group(reduces.spec.name):
                 stage = self.stages[name]
                 stage.spec = msgspec.structs.replace(stage.spec, tasks=len(reduces.slices))
 
@@ -448,9 +447,9 @@ class JobRecord(msgspec.Struct):
             return True
         return all(parent.was_complete and not parent.open_count for parent in incomplete) and self.may_lend()
 
-    def requests(self) -> set[ResourceRequest]:
+    def requests(self) -> frozenset[ResourceRequest]:
         """Return the resource requests of the job and of its stages."""
-        return {self.submit.resources, *(spec.resources for spec in self.submit.stages)}
+        return self.graph.requests | {self.submit.resources}
 
     def may_lend(self) -> bool:
         """Return whether an attempt that waits for lost input can lend its slots to the tasks that recompute it."""
@@ -458,7 +457,7 @@ class JobRecord(msgspec.Struct):
         if len(self.requests()) > 1 or self.submit.resources.milli_gpus:
             return False
         # Tasks that ran out of memory now request more than a waiting attempt may hold.
-        return not any(stage.has_increased_memory for stage in self.stages.values() if stage.was_complete)
+        return not any(self.stages[name].was_complete for name in self.enlarged_stages)
 
     def open_stages(self) -> list[StageRecord]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
@@ -472,7 +471,7 @@ class JobRecord(msgspec.Struct):
             return [stage]
         if self.phase != JobPhase.RUNNING:
             return []
-        return [stage for stage in self.stages.values() if self.may_start(stage) and stage.open_count]
+        return [stage for stage in self.stages.values() if stage.open_count and self.may_start(stage)]
 
     def next_tasks(self, stage: StageRecord, count: int) -> list[int]:
         """Return up to `count` tasks to start next, largest partition first where sizes are known."""

@@ -70,10 +70,8 @@ def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool
     for resources in job.requests():
         if resources.milli_gpus or any(slots_for(resources, shape) != 1 for shape in shapes):
             return True
-    return any(
-        stage.has_increased_memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
-        for name, stage in job.stages.items()
-    )
+    interrupted = ((job.stages[name], task) for name in job.losses if name in job.stages for task in job.losses[name])
+    return bool(job.enlarged_stages) or any(job.runs_alone(stage, task) for stage, task in interrupted)
 
 
 def task_resource_request(

@@ -106,6 +106,7 @@ class _JobImage(_Image, frozen=True):
     exclusions: Exclusions
     losses: TaskLosses
     report: RunReport | None
+    enlarged_stages: dict[StageName, None]
 
 
 class _LockImage(_Image, frozen=True):

@@ -24,7 +24,8 @@ from itertools import islice
 import msgspec
 
 from jobrunner.protocol.balancing import PartitionSizes, Slice
-from jobrunner.protocol.client import StageSpec, check_graph
+from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.stage_graph import check_graph
 from jobrunner.protocol.values import AttemptSize, EndCause, IsolationLevel, Place, TaskKind
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, Token

@@ -86,6 +86,7 @@ def wait_reason(
     shapes = state.assigned.shapes
     # Only elastic workers set `reserved`.
     is_elastic = all(capacity.reserved for _, capacity in shapes)
+    has_wide_tasks = needs_extra_resources(job, shapes)
     resource = ""
     for stage in job.open_stages():
         for resources in count_requests(job, stage, shapes):
@@ -93,7 +94,7 @@ def wait_reason(
                 if is_elastic:
                     return WaitReason("a slot: none is reserved yet", since_ms)
                 return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
-            if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
+            if resources != DEFAULT_REQUEST and has_wide_tasks:
                 resource = _describe_capacity(job, resources)
     resource = _describe_isolated_task(job) or resource
 

@@ -32,6 +32,7 @@ from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskEvent
 from jobrunner.master.views import jobs as job_views
 from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind, SubmitJob
+from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import EndCause, PartitionShare, Place, TaskKind
 from jobrunner.protocol.worker import OutputResult, Verdict
 from jobrunner.support.ids import Epoch, SessionId, StageName, Token
@@ -549,7 +550,7 @@ def pieces_divide_both_sides(patch: Patch) -> None:
 
 def followers_keep_their_number_of_tasks(patch: Patch) -> None:
     """A map after a coalesced stage has tasks without a parent."""
-    patch.setattr(jobs, "one_to_one_group", lambda stages, name: [name])
+    patch.setattr(StageGraph, "one_to_one_group", lambda graph, name: [name])
 
 
 def slices_are_chosen_again_after_a_rerun(patch: Patch) -> None:

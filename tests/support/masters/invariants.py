@@ -181,6 +181,10 @@ def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
     if job.ended and any(stage.running for stage in job.stages.values()):
         yield f"{id}: {job.phase} with running attempts"
 
+    enlarged = {name for name, stage in job.stages.items() if stage.has_increased_memory}
+    if job.enlarged_stages.keys() != enlarged:
+        yield f"{id}: the stages {sorted(enlarged)} request more memory, but {list(job.enlarged_stages)} are listed"
+
     for stage in job.stages.values():
         for running in stage.attempts():
             yield from _order(job, stage, running)

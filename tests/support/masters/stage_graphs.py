@@ -1,7 +1,10 @@
 """Stage graphs as masters see them, for the simulator, the fuzzer and unit tests."""
 
-from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
+from itertools import islice
+
+from jobrunner.protocol.client import EDGES_MAX, Edge, EdgeKind, StageSpec
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.ids import StageName
 
 SHUFFLE, ONE_TO_ONE, BROADCAST = EdgeKind.SHUFFLE, EdgeKind.ONE_TO_ONE, EdgeKind.BROADCAST
@@ -76,3 +79,45 @@ def two_outputs(splits: int, reduces: int) -> list[StageSpec]:
 
 
 GRAPHS = {graph.__name__: graph for graph in (diamond, broadcast_join, filtered_join, two_outputs)}
+
+
+# --- shapes of any size. Each has exactly `count` stages, and `tasks` tasks in each stage that reads other stages -----
+
+
+def long_chain(count: int, tasks: int) -> list[StageSpec]:
+    """Return the rounds of a loop, in which maps and reduces alternate."""
+    kinds = (TaskKind.MAP, TaskKind.REDUCE)
+    return chain_of(*((f"s{number}", kinds[number % 2], tasks) for number in range(count)))
+
+
+def wide_fan(count: int, tasks: int) -> list[StageSpec]:
+    """Return one source that all other stages read."""
+    readers = [stage(f"s{number}", tasks, ("s0", SHUFFLE), output="main") for number in range(1, count)]
+    return [stage("s0", tasks), *readers]
+
+
+def stacked_diamonds(count: int, tasks: int) -> list[StageSpec]:
+    """Return stages that each read as many preceding ones as they may, so the number of paths is exponential."""
+    stages = [stage("s0", tasks)]
+    for number in range(1, count):
+        kind = SHUFFLE if number % 3 else ONE_TO_ONE
+        # All readers of a stage must expect the same partitioning.
+        edges = [(f"s{source}", kind) for source in range(number - 1, -1, -3)][:EDGES_MAX]
+        stages.append(stage(f"s{number}", tasks, *edges, output="main" if number == count - 1 else ""))
+    return stages
+
+
+def many_sources(count: int, tasks: int) -> list[StageSpec]:
+    """Return the union of as many sources as possible, which a chain of stages collects."""
+    collectors = divide_up(count - 1, EDGES_MAX)
+    stages = [stage(f"s{number}", 1, first_split=number) for number in range(count - collectors)]
+    sources = iter([spec.name for spec in stages])
+    previous = next(sources)
+    for number in range(len(stages), count):
+        edges = [(source, SHUFFLE) for source in (previous, *islice(sources, EDGES_MAX - 1))]
+        stages.append(stage(f"s{number}", tasks, *edges, output="main" if number == count - 1 else ""))
+        previous = stages[-1].name
+    return stages
+
+
+SHAPES = {shape.__name__: shape for shape in (long_chain, wide_fan, stacked_diamonds, many_sources)}

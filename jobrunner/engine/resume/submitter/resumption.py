@@ -44,7 +44,7 @@ from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, 
 from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter, function_ids
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
-from jobrunner.protocol.client import one_to_one_group
+from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId, StageName
@@ -554,10 +554,11 @@ def _describe(
     else:
         yield f"nothing to reuse from job {history.latest.job}; running all tasks"
 
+    graph = StageGraph(plan.stages)
     coalesced = set[str]()
     for stage in plan.stages:
         if stage.balancing is not None and stage.balancing.coalesces:
-            coalesced.update(one_to_one_group(plan.stages, stage.name))
+            coalesced.update(graph.one_to_one_group(stage.name))
     groups = defaultdict[str, list[StagePlan]](list)
     for stage in plan.stages:
         groups[operations.get(stage.name, stage.name)].append(stage)

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.protocol.client import StageSpec, check_graph
+from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.stage_graph import check_graph
 from jobrunner.protocol.worker import Verdict, WorkerHeartbeat
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Epoch
