@@ -6,11 +6,15 @@
 
 A new group has a new cluster id and new members, so it rejects any old master that comes back. All new masters start
 from the same snapshot, so any election quorum of them can form the group.
+
+This is also the way out if a bug makes a log entry raise on every master: the log is replayed only up to that entry,
+and the jobs that would trigger the bug again can be failed.
 """
 
 import asyncio
 import uuid
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -20,22 +24,26 @@ from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import LogSummary, replay
+from jobrunner.master.apply.containment import EntryFailed, entry_failure, interrupted_job
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, reset_for_new_group, state_of
 from jobrunner.master.group.bootstrap import fetch_peer_statuses
-from jobrunner.master.state.commands import StopMaster, decode_entry
+from jobrunner.master.state.commands import RunOperation, StopMaster, Submit, decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.rpc.tls import certificates_of
-from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError
-from jobrunner.support.ids import MemberId
+from jobrunner.support.error_text import counted, first_few
+from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, RequestRefused, SpecError
+from jobrunner.support.ids import JobId, MemberId
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import load_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import wall_ms
 from jobrunner.worker.directory import adopt_directory
+
+_JOBS_NAMED_MAX = 20
 
 
 class SurvivingMaster(msgspec.Struct, frozen=True):
@@ -55,17 +63,27 @@ class SurvivingMaster(msgspec.Struct, frozen=True):
 
 
 class _ReplayedState:
-    def __init__(self) -> None:
+    """The state after all entries of a log, or else after those that precede `failure`."""
+
+    def __init__(self, failure: EntryFailed | None = None) -> None:
         self.state = MasterState()
         self.at_ms = 0  # Timestamp of the newest entry.
+        self.failure = failure
+        self.skipped = Counter[type]()  # The commands from the failing entry on, by their class.
 
     def restore(self, data: bytes) -> None:
         self.state = decode_state(data)
 
-    def apply(self, data: bytes) -> None:
+    def apply(self, index: int, data: bytes) -> None:
         entry = decode_entry(data)
         self.at_ms = max(self.at_ms, entry.at_ms)
-        apply_entry(self.state, entry)
+        if self.failure is not None and index >= self.failure.index:
+            self.skipped[type(entry.command)] += 1
+            return
+        try:
+            apply_entry(self.state, entry)
+        except Exception as error:
+            raise entry_failure(self.state, index, data, error) from error
 
 
 class Recovery:
@@ -101,6 +119,17 @@ class Recovery:
             )
         self.best = max(usable, key=lambda master: master.order)
 
+        try:
+            self._replayed = self._replay(_ReplayedState())
+        except EntryFailed as failure:
+            # The entry has changed a part of the state, so start again.
+            self._replayed = self._replay(_ReplayedState(failure))
+
+    @property
+    def failure(self) -> EntryFailed | None:
+        """The error of the first entry that cannot be applied. That entry and all later ones are left out."""
+        return self._replayed.failure
+
     @property
     def best_log(self) -> LogSummary:
         assert self.best.log is not None
@@ -111,6 +140,11 @@ class Recovery:
         """True if no acknowledged write can be missing: an election quorum survives, and none has a later log."""
         logs = self._surviving_voters()
         return len(logs) >= self.best_log.election_quorum and all(log.order <= self.best_log.order for log in logs)
+
+    @property
+    def is_complete(self) -> bool:
+        """True if the recovered state has every committed entry."""
+        return self.has_quorum and self.failure is None
 
     def _surviving_voters(self) -> list[LogSummary]:
         """Return the logs of the surviving voters.
@@ -126,6 +160,14 @@ class Recovery:
         log = self.best_log
         count = len(self.best_log.voters)
         survivors = len(self._surviving_voters())
+        if self.failure is not None:
+            skipped = self._replayed.skipped
+            return (
+                f"{self.failure.problem}. The log is used only up to entry {self.failure.index - 1}, which loses "
+                f"{counted(skipped.total(), 'command')}, among them {counted(skipped[Submit], 'submitted job')} and "
+                f"{counted(skipped[RunOperation], 'change')} to keys and locks. If every master stopped at that entry, "
+                "none of them was acknowledged"
+            )
         if self.has_quorum:
             return f"{survivors} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
         return (
@@ -136,34 +178,39 @@ class Recovery:
         )
 
     def backup(self) -> Backup:
-        """Return the state after the last entry of the best log."""
-        replayed = self._replay()
+        """Return the state after the last entry of the best log that can be applied."""
         file = self.cluster.file
         log = self.best_log
         info = BackupInfo(
             cluster_id=self.cluster.cluster_id,
             member=log.identity.member,
-            index=log.last_index,
+            index=log.last_index if self.failure is None else self.failure.index - 1,
             epoch=_highest_term(self.masters),
             made_ms=wall_ms(),
-            complete=self.has_quorum,
+            complete=self.is_complete,
             masters=len(file.masters),
             slots=file.slots,
             settings=dump_toml(self.settings),
         )
-        return Backup(info, encode_state(replayed.state))
+        return Backup(info, encode_state(self._replayed.state))
 
-    def make_new_group(self, now_ms: int) -> None:
+    def jobs_to_fail(self, names: Iterable[str]) -> list[JobId]:
+        """Return the jobs with these ids, except one whose own submission is left out. Raises SpecError."""
+        state = self._replayed.state
+        concerned = [] if self.failure is None else self.failure.jobs
+        return _find_jobs(state, [name for name in names if name in state.jobs or name not in concerned])
+
+    def make_new_group(self, now_ms: int, *, failed_jobs: Sequence[JobId] = ()) -> None:
         """Create a group of the same size from the best log, in the same directory and at the same addresses.
 
-        The old directories are kept as master-N.old-M. Safe to rerun if interrupted.
+        The old directories are kept as master-N.old-M. Safe to rerun if interrupted. Raises SpecError.
         """
-        replayed = self._replay()
+        replayed = self._replayed
         log = self.best_log
         cluster = self.cluster
         _check_clock(now_ms, replayed.at_ms)
         cluster.drop_staged()
-        reset_for_new_group(replayed.state, now_ms)
+        _reset(replayed.state, now_ms, failed_jobs)
 
         cluster.file.cluster_id = uuid.uuid4().hex
         for daemon in cluster.file.masters:
@@ -183,8 +230,7 @@ class Recovery:
         cluster.write()
         cluster.install_staged()
 
-    def _replay(self) -> _ReplayedState:
-        replayed = _ReplayedState()
+    def _replay(self, replayed: _ReplayedState) -> _ReplayedState:
         replay(str(self.best.path), consensus_settings(self.settings), restore=replayed.restore, apply=replayed.apply)
         return replayed
 
@@ -198,16 +244,18 @@ def restore_cluster(
     workers: int,
     now_ms: int,
     addresses: Sequence[str] = (),
+    failed_jobs: Iterable[str] = (),
 ) -> ClusterDir:
     """Create a cluster in `directory` from a backup, without starting it.
 
     `file` is the backup's name for error messages. `directory` must be empty or absent. For `addresses`, see
-    `create_cluster_dir`. Raises SpecError, CorruptData or LogTooNew.
+    `create_cluster_dir`. The jobs whose ids are in `failed_jobs` do not resume. Raises SpecError, CorruptData or
+    LogTooNew.
     """
     info = backup.about
     state = state_of(backup, file)
     _check_clock(now_ms, info.made_ms)
-    reset_for_new_group(state, now_ms)
+    _reset(state, now_ms, _find_jobs(state, failed_jobs))
 
     def initialize(cluster: ClusterDir) -> None:
         snapshot = _snapshot(cluster, state, index=info.index, epoch=info.epoch)
@@ -218,6 +266,29 @@ def restore_cluster(
     return create_cluster_dir(
         directory, settings, workers=workers, slots=info.slots, addresses=addresses, initialize=initialize
     )
+
+
+def _find_jobs(state: MasterState, names: Iterable[str]) -> list[JobId]:
+    ids = [JobId(name) for name in names]
+    for id in ids:
+        if id not in state.jobs:
+            unfinished = first_few(list(state.active), _JOBS_NAMED_MAX) or "none"
+            raise SpecError(f"--fail-job: there is no job {id}; unfinished jobs: {unfinished}")
+    return ids
+
+
+def _reset(state: MasterState, now_ms: int, failed_jobs: Iterable[JobId]) -> None:
+    """Prepare the state for a new group. That loses all workers, which may trigger the bug that stopped the masters."""
+    try:
+        reset_for_new_group(state, now_ms, failed_jobs=failed_jobs)
+    except RequestRefused:
+        raise
+    except Exception as error:
+        suspects = interrupted_job(error) or first_few(list(state.active), _JOBS_NAMED_MAX) or "none"
+        raise SpecError(
+            f"nothing was changed, because resuming the jobs raised {type(error).__name__}; jobs concerned: "
+            f"{suspects}; repeat the command with --fail-job ID"
+        ) from error
 
 
 def restored_settings(backup: Backup, *, masters: int | None, config: Path | None, sets: Sequence[str]) -> Settings:
@@ -246,7 +317,7 @@ def _examine_master(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
     path = cluster.path / f"master-{master_id}"
     stops: list[StopMaster] = []
 
-    def check(data: bytes) -> None:
+    def check(index: int, data: bytes) -> None:
         try:
             command = decode_entry(data).command
         except LogTooNew:

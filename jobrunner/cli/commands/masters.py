@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -26,6 +27,7 @@ masters = typer.Typer(
     "  a master's process died                jobrunner cluster up\n"
     "  a master's disk is lost                jobrunner masters add --replace N\n"
     "  a quorum is permanently lost           jobrunner masters recover\n"
+    "  all stop at the same log entry         jobrunner masters recover --fail-job ID\n"
     "  all are lost; you have a backup        jobrunner masters restore FILE --dir NEW",
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -70,6 +72,10 @@ def transfer(
 
 
 FileArg = Annotated[Path, typer.Argument(metavar="FILE", help="Backup file.", show_default=False)]
+FailJobOpt = Annotated[
+    list[str] | None,
+    typer.Option("--fail-job", metavar="ID", help="Fail this job instead of resuming it. Repeatable."),
+]
 
 
 @masters.command("backup")
@@ -97,7 +103,10 @@ def backup(
     if offline:
         from jobrunner.cluster.recovery import Recovery
 
-        data = encode_backup(Recovery(existing_directory(where.directory).absolute()).backup())
+        recovery = Recovery(existing_directory(where.directory).absolute())
+        if recovery.failure is not None:
+            print(recovery.losses(), file=sys.stderr)
+        data = encode_backup(recovery.backup())
     else:
         with open_client(where) as client:
             data = client.backup()
@@ -130,6 +139,7 @@ def restore(
         list[str] | None,
         typer.Option("--address", metavar="HOST:PORT", help="Address of a master on another machine. Repeatable."),
     ] = None,
+    failed_jobs: FailJobOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
     as_json: JsonOpt = False,
@@ -176,10 +186,17 @@ def restore(
     # Remote workers are started on their own machines.
     local_workers = 0 if parsed else settings.cluster.workers
     cluster = restore_cluster(
-        saved, str(file), directory.absolute(), settings, workers=local_workers, now_ms=wall_ms(), addresses=parsed
+        saved,
+        str(file),
+        directory.absolute(),
+        settings,
+        workers=local_workers,
+        now_ms=wall_ms(),
+        addresses=parsed,
+        failed_jobs=failed_jobs or (),
     )
 
-    _print_unfinished_jobs(saved, file)
+    _print_unfinished_jobs(saved, file, failed_jobs or ())
     _print_next_step(saved, directory, is_remote=bool(parsed))
     if as_json:
         print(to_json({"cluster_id": cluster.cluster_id, "dir": str(directory), "masters": cluster.addresses}))
@@ -191,13 +208,17 @@ def restore(
 def recover(
     directory: DirOpt = None,
     yes: Annotated[bool, typer.Option("--yes", help="Proceed, accepting possible data loss.")] = False,
+    failed_jobs: FailJobOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Recover from permanently losing a quorum of masters.
+    """Recover from losing a quorum of masters, or from a log entry that stops them.
 
     Creates new masters from the longest surviving log. Without --yes, only reports what may be lost.
 
-    If the masters' disks are intact, use `jobrunner cluster up` instead. If there is still a leader, use `jobrunner
+    If an entry of that log cannot be applied, the new masters start from the state before it. Pass the job that
+    triggers the error to --fail-job, or it may stop them again.
+
+    If the masters are merely down, use `jobrunner cluster up` instead. If there is still a leader, use `jobrunner
     masters add --replace N`, which loses nothing.
 
     The old directories are kept as master-N.old-M. The new masters reject any old master that comes back.
@@ -217,10 +238,11 @@ def recover(
     home = existing_directory(directory).absolute()
     with locked(home):
         recovery = Recovery(home)
-        for line in _recovery_lines(recovery):
+        failed_ids = recovery.jobs_to_fail(failed_jobs or ())
+        for line in _recovery_lines(recovery, failed_jobs or ()):
             print(line, file=sys.stderr)
         if yes:
-            recovery.make_new_group(wall_ms())
+            recovery.make_new_group(wall_ms(), failed_jobs=failed_ids)
     if as_json:
         print(to_json(_recovery_object(recovery, done=yes)))
     if not yes:
@@ -250,13 +272,19 @@ def _print_next_step(saved: "Backup", directory: Path, *, is_remote: bool) -> No
     print(f"created a new cluster from the state of {rfc3339(saved.about.made_ms)}; {next_step}", file=sys.stderr)
 
 
-def _print_unfinished_jobs(backup: "Backup", file: Path) -> None:
+def _print_unfinished_jobs(backup: "Backup", file: Path, failed_jobs: Sequence[str]) -> None:
     from jobrunner.master.group.backup import state_of
 
     for job in state_of(backup, str(file)).active.values():
-        if not job.ended:
-            submit = job.submit
+        submit = job.submit
+        if not job.ended and submit.job not in failed_jobs:
             print(f"job {submit.job} ({submit.name}) will resume and write {submit.output}", file=sys.stderr)
+    for id in failed_jobs:
+        print(_failed_job_line(id), file=sys.stderr)
+
+
+def _failed_job_line(id: str) -> str:
+    return f"job {id} will not resume: it fails, unless its output is already published"
 
 
 def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]:
@@ -277,7 +305,7 @@ def _backup_text(file: Path, backup: "Backup", size: int) -> str:
     about = backup.about
     text = f"{file}: {size} bytes, cluster {about.cluster_id} up to entry {about.index} of epoch {about.epoch}"
     if not about.complete:
-        text += " (no quorum: entries committed later are missing)"
+        text += " (entries committed later are missing)"
     return text
 
 
@@ -290,12 +318,16 @@ def _master_line(master: "SurvivingMaster") -> str:
     return f"master {master.master_id}: {log}, known to be committed up to {master.log.commit}"
 
 
-def _recovery_lines(recovery: "Recovery") -> list[str]:
+def _recovery_lines(recovery: "Recovery", failed_jobs: Sequence[str]) -> list[str]:
+    concerned = [] if recovery.failure is None else recovery.failure.jobs
+    resumed = [id for id in concerned if id not in failed_jobs]
     return [
         *map(_master_line, recovery.masters),
         f"recovering from master {recovery.best.master_id}, with {len(recovery.masters)} new masters "
         "and a new cluster id",
         recovery.losses(),
+        *map(_failed_job_line, failed_jobs),
+        *(f"job {id} may stop the masters again; to prevent that, pass --fail-job {id}" for id in resumed),
     ]
 
 
@@ -304,7 +336,7 @@ def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
         "done": done,
         "cluster_id": recovery.cluster.cluster_id,
         "from": recovery.best.master_id,
-        "may_be_lost": not recovery.has_quorum,
+        "may_be_lost": not recovery.is_complete,
         "masters": [_master_object(master) for master in recovery.masters],
     }
 

@@ -563,9 +563,16 @@ def is_unused(directory: str, settings: ConsensusSettings) -> bool:
 
 
 def replay(
-    directory: str, settings: ConsensusSettings, *, restore: Callable[[bytes], None], apply: Callable[[bytes], object]
+    directory: str,
+    settings: ConsensusSettings,
+    *,
+    restore: Callable[[bytes], None],
+    apply: Callable[[int, bytes], object],
 ) -> LogSummary:
-    """Pass the latest snapshot to `restore`, then each later proposal to `apply`. Raises like `LogStore.open`."""
+    """Pass the latest snapshot to `restore`, then the index and data of each later proposal to `apply`.
+
+    Raises like `LogStore.open`.
+    """
     with closing(LogStore.open(directory, settings)) as store:
         index = 0
         if store.snapshot is not None:
@@ -574,7 +581,7 @@ def replay(
         while index < store.log.last_index:
             for entry in store.read(index + 1, store.log.last_index, _PAGE_BYTES):
                 if entry.kind == EntryKind.DATA:
-                    apply(entry.data)
+                    apply(entry.index, entry.data)
                 index = entry.index
         return _summarize(store)
 

@@ -24,10 +24,12 @@ exception, several tasks that crash their workers would look like a mass loss.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from jobrunner.master.apply import access
+from jobrunner.master.apply.containment import JobErrorBoundary
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
@@ -37,6 +39,7 @@ from jobrunner.protocol.client import NO_TASK, EdgeKind, JobError, WorkRetention
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
 from jobrunner.support.error_text import first_few
+from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
@@ -112,19 +115,22 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     if culprit is not None:
         _fail_culprit(state, culprit)
 
-    for job in state.active.values():
-        if job.phase == JobPhase.RUNNING and job.submit.keeps is WorkRetention.CHECKPOINT:
-            _fall_back_to_checkpoint(job, session.id)
-        elif job.phase == JobPhase.RUNNING:
-            for stage, count in _rerun_outputs_at(state, job, session.id):
-                cause = (
-                    f"{reason}; {count} of the outputs of {stage.spec.name} were stored there and must be recomputed"
-                )
-                job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
-
-        access.forget_worker(state, job, session)
-        evacuate_unreachable(state, job)
+    for id, job in state.active.items():
+        # The session has ended, so the other jobs would get no second chance.
+        with suppress(ClusterUnavailable), JobErrorBoundary(state, id):
+            _replace_outputs_at(state, job, session.id, worker=worker, reason=reason)
+            access.forget_worker(state, job, session)
+            evacuate_unreachable(state, job)
         job.workers_used.pop(session.id, None)
+
+
+def _replace_outputs_at(state: MasterState, job: JobRecord, session: SessionId, *, worker: str, reason: str) -> None:
+    if job.phase == JobPhase.RUNNING and job.submit.keeps is WorkRetention.CHECKPOINT:
+        _fall_back_to_checkpoint(job, session)
+    elif job.phase == JobPhase.RUNNING:
+        for stage, count in _rerun_outputs_at(state, job, session):
+            cause = f"{reason}; {count} of the outputs of {stage.spec.name} were stored there and must be recomputed"
+            job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
 
 
 def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:

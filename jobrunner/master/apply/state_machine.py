@@ -2,11 +2,10 @@
 
     CommandEntry ──► apply_entry ──► result for the proposer: a value, or an error to raise
 
-`apply_entry` depends only on the state and the entry, so all masters reach the same state. `JobErrorBoundary` limits
+`apply_entry` depends only on the state and the entry, so all masters reach the same state. containment.py limits
 the effect of a bug to the job that triggered it.
 """
 
-import logging
 from collections.abc import Callable, Iterable
 from copy import copy
 from typing import Any
@@ -14,15 +13,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from jobrunner.master.apply import access, accounting, lost_output, transitions
+from jobrunner.master.apply.containment import JobErrorBoundary
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state import commands
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
-from jobrunner.master.state.model import AssignmentIndex, MasterState
-from jobrunner.master.state.snapshot import index_attempts
+from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord, TaskState, check_stages
-from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob
+from jobrunner.protocol.client import JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.worker import Verdict
 from jobrunner.support.errors import (
@@ -35,79 +34,6 @@ from jobrunner.support.errors import (
     SpecError,
 )
 from jobrunner.support.ids import JobId, SessionId, StageName
-
-# --- fault containment ------------------------------------------------------------------------------------------------
-# The last line of defense: an unexpected exception while a job is being updated fails that job instead of the masters.
-# Otherwise every master would crash at the same entry, and again after each restart.
-#
-# Replicas stay identical because `apply_entry` is deterministic even when it raises: each one stops at the same point
-# and makes the same repairs. Partial updates are not trusted: the job's tasks and winners are discarded, and the
-# assignment index (`state.assigned`, the running attempts by worker and token) is rebuilt from the other jobs.
-#
-# The master still stops in these cases:
-#
-# - The exception is machine-dependent, such as MemoryError. Other masters may have applied the entry.
-# - It interrupted an update of the assignment index. A master that rebuilt its index from a snapshot might not raise.
-# - The job's output may have been published, so reporting the job as failed could be wrong.
-#
-# A fix for such an exception changes the result of applying the entry, so it needs a new `commands.LEVEL`.
-
-logger = logging.getLogger(__name__)
-
-INTERNAL_ERROR = "internal"  # A JobError kind.
-_NOT_CONTAINED = (JobrunnerError, MemoryError, RecursionError, OSError, ImportError, SystemError)
-_UNPUBLISHED_PHASES = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.KILLED)
-
-
-class JobErrorBoundary:
-    """A context manager for changes to a single job. It converts an unexpected exception into ClusterUnavailable.
-
-    That aborts the entry. The proposer then retries the command, so other jobs that it names are unaffected.
-    """
-
-    __slots__ = ("_id", "_state")
-
-    def __init__(self, state: MasterState, id: JobId) -> None:
-        self._state = state
-        self._id = id
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if not isinstance(error, Exception) or isinstance(error, _NOT_CONTAINED):
-            return
-        job = self._state.active.get(self._id)
-        if job is None or job.phase not in _UNPUBLISHED_PHASES or self._state.assigned.is_updating:
-            return
-        logger.error("%s fails because of a bug in the masters", self._id, exc_info=error)
-        _discard_tasks(self._state, job)
-        # The exception message may vary between Python versions, so it must not enter the state.
-        message = "this job triggered a bug in the masters; please report it with the traceback from their logs"
-        self._state.fail_job(job, JobError(INTERNAL_ERROR, message))
-        raise ClusterUnavailable(f"job {self._id} failed because of a bug in the masters; retry the request")
-
-
-def _discard_tasks(state: MasterState, job: JobRecord) -> None:
-    id = job.submit.job
-    empty_job = JobRecord(job.submit)
-    state.locks.forget(id, list(job.stages))
-    job.stages = empty_job.stages
-    job.commit_stages = empty_job.commit_stages
-    job.written = OutputTotals()
-    job.exclusions = empty_job.exclusions
-    job.losses = empty_job.losses
-    job.enlarged_stages = empty_job.enlarged_stages
-    job.version += 1
-    other_jobs_tokens = [
-        (session, [token for token, running in attempts.items() if running.attempt.job != id])
-        for session, attempts in state.assigned.by_session.items()
-    ]
-    state.assigned = AssignmentIndex()
-    index_attempts(state, other_jobs_tokens)
-
-
-# --- state machine ---------------------------------------------------------------------------------------------------
 
 Result = object | JobrunnerError
 

@@ -8,14 +8,16 @@ Numbers are little-endian. The digest covers the whole file, so a corrupt file i
 
 import hashlib
 import struct
+from collections.abc import Iterable
 
 import msgspec
 
+from jobrunner.master.apply.containment import abandon_job
 from jobrunner.master.apply.lost_output import worker_lost
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.support.errors import CorruptData, LogTooNew, RequestRefused
-from jobrunner.support.ids import MemberId
+from jobrunner.support.ids import JobId, MemberId
 
 VERSION = 1
 
@@ -83,12 +85,13 @@ def state_of(backup: Backup, source: str) -> MasterState:
     return decode_state(backup.state, source)
 
 
-def reset_for_new_group(state: MasterState, now_ms: int) -> None:
+def reset_for_new_group(state: MasterState, now_ms: int, *, failed_jobs: Iterable[JobId] = ()) -> None:
     """Prepare `state` for a new group of masters, which may lack the old group's last entries.
 
     Everything that the old group granted must be fenced off, so tokens resume above any that it could have issued. All
     sessions end: workers re-register and offer their map output, and clients learn that their locks are lost. Those
-    locks stay unavailable until their lock delays expire. Ephemeral keys are deleted. Jobs continue.
+    locks stay unavailable until their lock delays expire. Ephemeral keys are deleted. Jobs continue, except
+    `failed_jobs`, which must be in the state.
 
     Raises RequestRefused if the system clock is implausible.
     """
@@ -98,6 +101,8 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
     state.locks.last_token = max(state.locks.last_token, token_floor)
     # The timestamp of the resulting events in job histories.
     state.at_ms = now_ms
+    for id in failed_jobs:
+        abandon_job(state, state.jobs[id])
     for session in list(state.sessions.live.values()):
         state.sessions.end(session.id)
         worker_lost(state, session, "the masters were restored as a new group")

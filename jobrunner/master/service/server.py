@@ -22,6 +22,7 @@ from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.storage.store import MEMBER_FILE, LogStore
 from jobrunner.data.storage.temporary import new_temporary_url
+from jobrunner.master.apply.containment import entry_failure
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, check_same_rules, consensus_info, consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
@@ -366,7 +367,11 @@ class MasterServer:
 
     def apply(self, index: int, epoch: int, data: bytes) -> object:
         entry = decode_entry(data)
-        result = apply_entry(self.state, entry)
+        try:
+            result = apply_entry(self.state, entry)
+        except Exception as error:
+            raise entry_failure(self.state, index, data, error) from error
+
         if not isinstance(result, JobrunnerError):
             self._corruption.applied(index, entry.command, self.state)
         self._requests.applied()

@@ -29,7 +29,7 @@ from jobrunner.cluster.web.api import rest
 from jobrunner.cluster.web.api.routes import StreamResult, TextResponse
 from jobrunner.cluster.web.monitoring import master_metrics
 from jobrunner.engine.planner.plan import blob_hash
-from jobrunner.master.apply.state_machine import INTERNAL_ERROR
+from jobrunner.master.apply.containment import INTERNAL_ERROR
 from jobrunner.master.notifications import openlineage, webhook
 from jobrunner.master.notifications.outbox import Notification
 from jobrunner.master.service import handlers

@@ -8,11 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.engine.planner.plan import blob_hash
+from jobrunner.master.apply import lost_output
+from jobrunner.master.apply.containment import abandon_job
 from jobrunner.master.service.server import MasterServer
 from jobrunner.master.state.commands import (
     Assign,
     DropAttempts,
     EndAttempts,
+    EndSession,
     ForgetJobs,
     Kill,
     Placement,
@@ -30,6 +33,7 @@ from jobrunner.protocol.worker import (
     CommitOutcome,
     CommitTaskResult,
     HeldAttempt,
+    MapResult,
     OutputResult,
     RegisterWorker,
     Report,
@@ -44,7 +48,7 @@ from tests.faults.fuzz.campaign import COMMANDS, REQUESTS, Campaign
 from tests.faults.fuzz.master import FuzzedMaster, through_wire
 from tests.faults.fuzz.values import SCHEMAS
 from tests.support.masters.invariants import check_state
-from tests.support.masters.stage_graphs import shuffle_from
+from tests.support.masters.stage_graphs import chain_of, shuffle_from
 
 MAP, REDUCE, SETUP, CLEANUP = map(StageName, ("map", "reduce", "setup", "cleanup"))
 BLOB = blob_hash(b"blob")
@@ -263,6 +267,43 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
     assert scene.state.jobs[unlucky].commit_stages[CLEANUP].started
     assert scene.ask(GetJob(other)).state == JobState.COMMITTING
     scene.check()
+
+
+def test_bug_at_loss_of_worker_fails_only_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The entry cannot be repeated, so the jobs after the faulty one must still learn of the loss."""
+    scene = Scene()
+    stages = chain_of(("map", TaskKind.MAP, 1), ("reduce", TaskKind.REDUCE, 1))
+    unlucky, other = scene.start(1, name="unlucky", stages=stages), scene.start(2, stages=stages)
+    for job in (unlucky, other):
+        running = scene.assign(job, MAP)
+        scene.report(MapResult(running.attempt, running.token, 1, 1, 1, {}))
+    monkeypatch.setattr(lost_output, "rerun_inputs", lambda state, job, *_: 1 / (job.submit.name != "unlucky"))
+
+    assert scene.apply(EndSession(scene.workers[0], "lost")) is True
+
+    scene.check()
+    assert scene.state.jobs[unlucky].error.kind == "internal"
+    assert (scene.state.jobs[other].state, scene.state.jobs[other].stages[MAP].done) == (JobState.RUNNING, 0)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state"), [(CommitOutcome.PUBLISHED, JobState.COMMITTED), (CommitOutcome.WITHDRAWN, JobState.FAILED)]
+)
+def test_retraction_decides_outcome_of_job_failed_during_publication(outcome: CommitOutcome, state: JobState) -> None:
+    scene = Scene()
+    job = scene.start(tasks=1)
+    scene.report(scene.output(job))
+    scene.tick()
+    scene.assign(job, StageName("publish"))
+
+    for replica in (scene.state, scene.replica):
+        abandon_job(replica, replica.jobs[job])
+    scene.check_replica()
+    assert scene.ask(GetJob(job)).state == JobState.COMMITTING
+
+    retraction = scene.assign(job, StageName("retract"))
+    scene.report(CommitTaskResult(retraction.attempt, retraction.token, outcome))
+    assert scene.ask(GetJob(job)).state == state
 
 
 @pytest.mark.parametrize("error", [MemoryError(), RecursionError()], ids=repr)

@@ -46,7 +46,7 @@ def make(path: Path, *, odd: int | None = None) -> ClusterDir:
 def keys_of(path: Path) -> list[str]:
     """Return the keys in the initial state of the member at `path`."""
     found: list[bytes] = []
-    replay(str(path), ConsensusSettings(), restore=found.append, apply=lambda data: None)
+    replay(str(path), ConsensusSettings(), restore=found.append, apply=lambda index, data: None)
     return list(decode_state(found[0]).service.keys.items)
 
 
