@@ -259,6 +259,12 @@ class ForceRelease(Message, frozen=True):
     reason: str
 
 
+class RevokeTokens(Message, frozen=True):
+    """Revoke a user's personal tokens. It needs neither a session nor room in the store. The response is Ack."""
+
+    user: str
+
+
 class ReadKeys(Message, frozen=True):
     """Read the key `prefix` if `exact`, else the keys that start with `prefix` and sort after `after`."""
 
@@ -306,5 +312,5 @@ class KeyChanges(Message, frozen=True):
 
 LockMessage = (
     OpenClient | OpenClientResponse | KeepAlive | KeepAliveResponse | CloseClient | OperationRequest | OperationResponse
-    | AwaitGrant | ListLocks | LockList | ForceRelease | ReadKeys | KeyPage | WatchKeys | KeyChanges
+    | AwaitGrant | ListLocks | LockList | ForceRelease | ReadKeys | KeyPage | WatchKeys | KeyChanges | RevokeTokens
 )  # fmt: skip

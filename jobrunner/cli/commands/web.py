@@ -230,5 +230,5 @@ def revoke(where: ClusterOptions, name: NameArg) -> None:
       jobrunner token revoke ann
     """
     with open_client(where) as client:
-        client.kv.put(generation_key(check_user(name)), "without this key, revoked tokens would be valid again")
+        client.revoke_tokens(name)
     print(f"the tokens of {name} are revoked", file=sys.stderr)

@@ -38,7 +38,7 @@ from jobrunner.protocol.cluster import (
     MasterMember,
     RemoveMaster,
 )
-from jobrunner.protocol.locks import LockList, LockOwner
+from jobrunner.protocol.locks import LockList, LockOwner, RevokeTokens
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names
 from jobrunner.protocol.status import (
@@ -241,6 +241,13 @@ class Client:
         Raises RequestRefused if it is live.
         """
         self._connection.call(ForgetWorker(number), Ack)
+
+    def revoke_tokens(self, user: str) -> None:
+        """Revoke a user's personal tokens and browser sessions, even if the key-value store is full.
+
+        Raises SpecError for an invalid user name, and Denied unless this client has the cluster token.
+        """
+        self._connection.call(RevokeTokens(user), Ack)
 
     def transfer(self, master: int | None = None) -> int:
         """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.

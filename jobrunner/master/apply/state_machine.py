@@ -23,6 +23,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord, TaskState, check_stages
 from jobrunner.protocol.client import JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
+from jobrunner.protocol.rpc.tokens import generation_key
 from jobrunner.protocol.worker import Verdict
 from jobrunner.support.errors import (
     ClusterUnavailable,
@@ -393,6 +394,12 @@ def _force_release_lock(state: MasterState, command: commands.ForceReleaseLock) 
     return None
 
 
+def _record_revocation(state: MasterState, command: commands.RecordRevocation) -> Result:
+    note = b"without this key, revoked tokens would be valid again"
+    state.service.keys.put_beyond_quota(generation_key(command.user), note, state.service.limits)
+    return None
+
+
 def _set_lock_limits(state: MasterState, command: commands.SetLockLimits) -> Result:
     state.service.limits = command.limits
     return None
@@ -458,6 +465,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     commands.EndClient: _end_client,
     commands.EndDelay: _end_delay,
     commands.ForceReleaseLock: _force_release_lock,
+    commands.RecordRevocation: _record_revocation,
     commands.SetLockLimits: _set_lock_limits,
     commands.SetSinks: _set_sinks,
     commands.RecordNotification: _record_notification,

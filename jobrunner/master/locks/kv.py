@@ -51,6 +51,12 @@ class KvStore:
         self._commit(staged, limits)
         return lock_protocol.TransactionResult(self.revision, succeeded, results)
 
+    def put_beyond_quota(self, key: str, value: bytes, limits: LockLimits) -> None:
+        """Store a key of the masters themselves, which applications must not be able to crowd out."""
+        staged: StagedChanges = {}
+        self._stage_step(ClientId(0), lock_protocol.Put(key, value), staged, limits)
+        self._commit(staged, limits)
+
     def end_client(self, client: ClientId, limits: LockLimits) -> None:
         """Delete the ephemeral keys of a client, in one revision."""
         self._commit(dict.fromkeys(self.of_client.get(client, {})), limits)

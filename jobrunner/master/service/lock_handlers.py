@@ -13,12 +13,20 @@ import msgspec
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.locks.named_locks import Ticket
 from jobrunner.master.locks.service import LockService
-from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, ForceReleaseLock, RunOperation
+from jobrunner.master.state.commands import (
+    AnyCommand,
+    BeginClient,
+    EndClient,
+    ForceReleaseLock,
+    RecordRevocation,
+    RunOperation,
+)
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol import locks as lock_protocol
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.rpc.connection import Respond
+from jobrunner.protocol.rpc.tokens import check_user
 from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, NotLeader, RequestRefused
 from jobrunner.support.ids import ClientId
 from jobrunner.support.settings.structs import Settings
@@ -75,6 +83,7 @@ class LockRequests:
             lock_protocol.AwaitGrant: self._await_grant,
             lock_protocol.ListLocks: self._list,
             lock_protocol.ForceRelease: self._force,
+            lock_protocol.RevokeTokens: self._revoke_tokens,
             lock_protocol.ReadKeys: self._read,
             lock_protocol.WatchKeys: self._watch,
         }
@@ -181,6 +190,10 @@ class LockRequests:
         return Ack()
 
     # --- key-value store ---------------------------------------------------------------------------------------------
+
+    async def _revoke_tokens(self, message: lock_protocol.RevokeTokens) -> Ack:
+        await self._master.propose(RecordRevocation(check_user(message.user)))
+        return Ack()
 
     async def _read(self, message: lock_protocol.ReadKeys) -> lock_protocol.KeyPage:
         await self._master.barrier()

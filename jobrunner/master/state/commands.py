@@ -226,6 +226,12 @@ class ForceReleaseLock(Command, frozen=True):
     reason: str
 
 
+class RecordRevocation(Command, frozen=True):
+    """Write the key that revokes a user's personal tokens, even if the key-value store is full."""
+
+    user: str
+
+
 class SetLockLimits(Command, frozen=True):
     """Apply the lock limits from the leader's settings."""
 
@@ -317,6 +323,7 @@ AnyCommand = (
     | EndClient
     | EndDelay
     | ForceReleaseLock
+    | RecordRevocation
     | SetLockLimits
     | SetSinks
     | RecordNotification

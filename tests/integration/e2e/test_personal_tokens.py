@@ -25,7 +25,7 @@ from jobrunner.protocol.rpc.channel import ROLES
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.dialer import ClusterSession, connect, fetch
 from jobrunner.protocol.rpc.tls import client_certificates
-from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.support.errors import Denied, RequestRefused
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.loader import checked_settings
@@ -178,7 +178,7 @@ def test_revocation_ends_open_connections(team: Team) -> None:
         token = team.token("gone")
         connection = await team.connect(token)
         await connection.call(ListJobs(), 60)
-        await asyncio.to_thread(team.cluster.client.kv.put, generation_key("gone"), "revoked")
+        await asyncio.to_thread(team.cluster.client.revoke_tokens, "gone")
         await asyncio.wait_for(connection.closed.wait(), 60)
         with pytest.raises(Denied, match="were revoked"):
             await team.connect(token)

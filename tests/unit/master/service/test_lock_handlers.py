@@ -9,8 +9,8 @@ import pytest
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import OWNERS_SHOWN_MAX
-from jobrunner.master.service.lock_handlers import try_fast_path
-from jobrunner.master.state.commands import EndAttempts, EndClient, Kill, RunOperation
+from jobrunner.master.service.lock_handlers import LockRequests, try_fast_path
+from jobrunner.master.state.commands import EndAttempts, EndClient, Kill, RunOperation, SetLockLimits
 from jobrunner.protocol.locks import (
     Acquire,
     AwaitGrant,
@@ -31,10 +31,12 @@ from jobrunner.protocol.locks import (
     ReadKeys,
     Release,
     ReleaseResult,
+    RevokeTokens,
     Transact,
     WatchKeys,
 )
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
+from jobrunner.protocol.rpc.tokens import generation_key
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
 from jobrunner.support.errors import (
     ClusterUnavailable,
@@ -390,3 +392,16 @@ def test_lock_listing_is_paginated(cluster: LockCluster, front: MasterStub) -> N
     first = run(front.send(ListLocks()))
     second = run(front.send(ListLocks(after=first.next)))
     assert [lock.name for lock in first.locks + second.locks] == names and second.next is None
+
+
+def test_revocation_needs_neither_room_nor_session() -> None:
+    cluster = LockCluster()
+    cluster.propose(SetLockLimits(LockLimits(kv_bytes_max=0, sessions_max=0)))
+    handlers = LockRequests(MasterStub(cluster)).handlers
+
+    generations = []
+    for _ in range(2):
+        asyncio.run(handlers[RevokeTokens](RevokeTokens("ann")))
+        generations.append(cluster.state.service.keys.items[generation_key("ann")].modified)
+
+    assert generations == [1, 2]

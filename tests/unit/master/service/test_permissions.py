@@ -23,7 +23,7 @@ REQUESTS = {
 FOR_THE_CLUSTER_TOKEN = """
     AddMaster PromoteMaster RemoveMaster AwaitGrant CloseClient KeepAlive OpenClient OperationRequest ReadKeys WatchKeys
     DrainSession GetMapOutputs GetWinners LeaveCluster OfferBlocks RegisterWorker Report ReportLostOutput ReserveCalls
-    ScaleWorkers WorkerHeartbeat
+    RevokeTokens ScaleWorkers WorkerHeartbeat
 """
 MESSAGES = {kind.__name__: kind for kind in get_args(AnyMessage)}
 
