@@ -5,6 +5,7 @@ from functools import cached_property
 from itertools import islice
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import (
@@ -33,7 +34,14 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import BalancingRule, OutputFile, PartitionShare, ResourceRequest, TaskKind
+from jobrunner.protocol.values import (
+    COUNTS_AS_FAILURE,
+    BalancingRule,
+    OutputFile,
+    PartitionShare,
+    ResourceRequest,
+    TaskKind,
+)
 from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 from jobrunner.support.spec.column_types import is_row_schema
@@ -124,6 +132,8 @@ class Exclusions(msgspec.Struct, array_like=True):
 # --- jobs ------------------------------------------------------------------------------------------------------------
 
 CAUSE_CHARS_MAX = 500
+FAILURE_TEXTS_KEPT = 3  # A finished job keeps the texts of this many first failures, and of as many last ones.
+_TEXT_DROPPED = "(see its log)"
 LOSSES_BEFORE_ISOLATION = 2
 KILL_ERROR = "killed"  # The JobError kind that carries the reason for a kill.
 
@@ -430,7 +440,7 @@ class JobRecord(msgspec.Struct, dict=True):
         if 0 < len(reduces.slices) < reduces.spec.tasks:
             for name in self.graph.one_to_one_group(reduces.spec.name):
                 stage = self.stages[name]
-                stage.spec = msgspec.structs.replace(stage.spec, tasks=len(reduces.slices))
+                stage.spec = replace(stage.spec, tasks=len(reduces.slices))
 
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
@@ -505,6 +515,27 @@ class JobRecord(msgspec.Struct, dict=True):
         if len(self.unsuccessful) >= kept_max:
             del self.unsuccessful[kept_max // 2]
         self.unsuccessful.append(info)
+
+    def drop_failure_texts(self) -> None:
+        """Keep the texts of only the first and last failures, and of the one that ended the job.
+
+        One failure can hold tens of kilobytes, and the masters retain a thousand jobs with as many attempts each.
+        """
+        failures = [
+            info for info in self.unsuccessful if info.state in COUNTS_AS_FAILURE or info.traceback or info.tail
+        ]
+        decisive = None if self.error is None else self.error.attempt
+        middle = failures[FAILURE_TEXTS_KEPT:-FAILURE_TEXTS_KEPT]
+        dropped = {info.attempt for info in middle if str(info.attempt) != decisive}
+
+        for position, info in enumerate(self.unsuccessful):
+            if info.attempt in dropped:
+                self.unsuccessful[position] = replace(
+                    info, message=_TEXT_DROPPED, traceback="", tail="", record="", position=None
+                )
+        for position, event in enumerate(self.history.notable):
+            if AttemptId(self.submit.job, StageName(event.stage), event.partition, event.attempt) in dropped:
+                self.history.notable[position] = replace(event, cause="")
 
     def add_event(self, at_ms: int, description: str, *, cause: str = "", worker: str = "") -> None:
         event = HistoryEvent(self.history.count + 1, at_ms, description, worker=worker, cause=cause[:CAUSE_CHARS_MAX])

@@ -590,6 +590,7 @@ class MasterState:
                     maps.sizes.trim_for_status(stage.partitions)
         self.external_locks.finish(job.submit.job)
         job.losses = {}
+        job.drop_failure_texts()
         # Keep the totals, and drop the counts of each task.
         job.tally = job.tally.without_ledger()
         job.exclusions = job.exclusions.trimmed()

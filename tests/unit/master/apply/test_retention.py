@@ -2,8 +2,11 @@
 
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.snapshot import SnapshotEncoder, encode_state
+from jobrunner.master.views.jobs import job_status
+from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.worker import AttemptFailure
 from jobrunner.support.ids import JobId
-from tests.support.masters.fake_cluster import JOB, FakeCluster
+from tests.support.masters.fake_cluster import JOB, FakeCluster, start_job
 
 
 def finish_jobs(cluster: FakeCluster, count: int) -> list[JobId]:
@@ -52,3 +55,30 @@ def test_snapshot_reflects_resubmitted_job_after_first_run_was_dropped() -> None
     cluster.run()
     assert cluster.state.jobs[first].cleaned_up
     assert encoder.encode(cluster.state) == encode_state(cluster.state)
+
+
+def test_ended_job_keeps_texts_of_first_and_last_failures_only() -> None:
+    cluster = FakeCluster()
+    start_job(cluster, maps=20, reduces=0)
+    for _ in range(60):
+        for session, start in cluster.running("map"):
+            if start.attempt.attempt == 0:
+                text = f"error of task {start.attempt.partition}." * 100
+                del cluster.held[session][start.token]
+                failure = AttemptFailure(
+                    start.attempt, start.token, EndCause.EXCEPTION, text, traceback=text, tail=text
+                )
+                cluster.report(session, failure)
+            else:
+                cluster.finish(session, start)
+        cluster.tick()
+    job = cluster.state.jobs[JOB]
+    order = [info.attempt.partition for info in job.unsuccessful if info.state == EndCause.EXCEPTION]
+    assert encode_state(cluster.state).count(b"error of task") > 20 * 300
+
+    cluster.end()
+
+    snapshot = encode_state(cluster.state)
+    assert job.cleaned_up
+    assert [task for task in order if f"error of task {task}.".encode() in snapshot] == order[:3] + order[-3:]
+    assert job_status(cluster.state, job).stages[0].attempts["failed"] == len(order) == 20
