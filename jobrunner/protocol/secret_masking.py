@@ -152,11 +152,22 @@ def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]
 
 
 def mask_values(text: str, values: Sequence[str]) -> str:
-    """Mask known secrets wherever they occur, also in their quoted and escaped forms."""
+    """Mask known secrets wherever they occur, also in their quoted and escaped forms, and if they were cut short."""
     forms = {form for value in values for form in _escaped_forms(value)}
     # One secret may contain another.
     for form in sorted(forms, key=lambda form: (-len(form), form)):
         text = text.replace(form, HIDDEN)
+        if form[:_VALUE_CHARS_MIN] in text:
+            *shortened, rest = text.split("...")
+            text = "...".join([*(_mask_cut_value(piece, form) for piece in shortened), rest])
+    return text
+
+
+def _mask_cut_value(text: str, value: str) -> str:
+    """Mask the start of a secret at the end of a text that was shortened."""
+    start = text.find(value[:_VALUE_CHARS_MIN], max(0, len(text) - len(value)))
+    if start >= 0 and value.startswith(text[start:]):
+        return text[:start] + HIDDEN
     return text
 
 

@@ -60,15 +60,18 @@ class BadRecords:
 
     `plan` has the input settings of the current file. Under the policy "keep", records are buffered. They are passed
     to the callback `store`, as rows for KeptRecordFormat, on `flush` and whenever the buffer is full.
+
+    `mask` hides the secrets in a reason before it is logged, reported or kept. A kept record itself is not changed.
     """
 
-    def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
+    def __init__(self, plan: InputPlan, *, quiet: bool = False, mask: Callable[[str], str] = str) -> None:
         self.plan = plan
         self.source = 0  # The index of the job's source to which `plan` belongs.
         self.sent_files: dict[str, tuple[int, InputPlan]] = {}  # Both of these, for files that other tasks have read.
         self.store: Callable[[list[dict[str, str]]], None] = lambda rows: None
         self.is_repeated_read = False  # Another task reads the same input, and reports its records.
         self._quiet = quiet
+        self._mask = mask
         self.counters: dict[str, int] = {}
         self.by_file: dict[str, int] = {}  # The number of bad records, by file URL.
         self.calls: dict[str, CallCounts] = {}  # By function name.
@@ -96,7 +99,7 @@ class BadRecords:
         """Add a record for which a function raised. Raises NonRetryableError if there are too many bad records."""
         counts = self.calls_of(policy)
         counts.failed += 1
-        counts.reason = counts.reason or " ".join(reason[:TEXT_CHARS_MAX].split())
+        counts.reason = counts.reason or " ".join(self._mask(reason)[:TEXT_CHARS_MAX].split())
         self._count(position, reason)
         if policy.on_error == "keep":
             self._keep(position or _NO_POSITION, record, function=policy.name, reason=reason)
@@ -107,18 +110,17 @@ class BadRecords:
         if position:
             count_file(self.by_file, shown_url(position.url), 1)
         if count <= _LOGGED_MAX and not self._quiet:
-            print(f"{SKIPPED_PREFIX}{_describe_position(position)}: {reason}", file=sys.stderr)
+            print(f"{SKIPPED_PREFIX}{_describe_position(position)}: {self._mask(reason)}", file=sys.stderr)
         if 0 < self.plan.count_max < count:
             problem = f"more than input.bad_records_max = {self.plan.count_max} bad records"
-            raise NonRetryableError(
-                f"{problem}; the last one is {_describe_position(position)}: {reason}", has_too_many_bad_records=True
-            )
+            last = f"{_describe_position(position)}: {self._mask(reason)}"
+            raise NonRetryableError(f"{problem}; the last one is {last}", has_too_many_bad_records=True)
 
     def _keep(self, position: RecordPosition, record: object, *, function: str, reason: str) -> None:
         encoded, is_cut = _encode_record(record)
         _, plan = self.sent_files.get(position.url, (self.source, self.plan))
         entry = _KeptRecord(
-            position=position, function=function, plan=plan, reason=reason, record=encoded, is_cut=is_cut
+            position=position, function=function, plan=plan, reason=self._mask(reason), record=encoded, is_cut=is_cut
         )
         self._buffer.append(entry)
         self._buffer_bytes += len(encoded) + len(reason) + _ENTRY_OVERHEAD_BYTES

@@ -1,7 +1,8 @@
 """Task input: an input split, or the output of upstream tasks."""
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
@@ -33,6 +34,7 @@ from jobrunner.engine.shuffle.kernels.columns import plain_columns
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker, PartitionFetch, fetch_runs
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import stopwatch
+from jobrunner.protocol.secret_masking import mask_text, mask_values, secret_values
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, combine_digests
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
@@ -275,6 +277,17 @@ def _read_rows(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Itera
 
 def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
     return chain.from_iterable(map(pairs_of, _read_rows(runs, progress)))
+
+
+def new_bad_records(run: ipc.ExecuteAttempt, plan: JobPlan) -> BadRecords:
+    """Return the tracker of an attempt's bad records, whose reasons it masks like the error of a failed attempt."""
+
+    # This waits for the first bad record, because the job's code may set variables.
+    @cache
+    def secrets() -> list[str]:
+        return secret_values(plan.params, dict(os.environ), {"token": run.cluster_token})
+
+    return BadRecords(plan.input, mask=lambda reason: mask_text(mask_values(reason, secrets())))
 
 
 def new_task(run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> Task:

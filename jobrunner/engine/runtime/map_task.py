@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import UnsupportedKey
@@ -25,7 +24,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.adapters import InputReader, map_results
-from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input, new_task
+from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input, new_bad_records, new_task
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
@@ -90,7 +89,7 @@ def _open_input(
     run: ipc.ExecuteAttempt, plan: JobPlan, stage: StagePlan, task: Task, tracker: OutputTracker | None
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
-    bad = BadRecords(plan.input)
+    bad = new_bad_records(run, plan)
     input_digest = 0
     if run.outputs:  # The outputs of earlier stages that this attempt reads.
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)

@@ -24,7 +24,7 @@ from jobrunner.engine.functions.user_function import BadPair, function_name, pre
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input, new_task
+from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input, new_bad_records, new_task
 from jobrunner.engine.runtime.outputs import open_outputs
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import (
@@ -73,6 +73,7 @@ def run_reduce(
     stopwatch.begin("fetch")
     scratch = Path(run.scratch)
     task = new_task(run, plan, progress)
+    task.bad_records = new_bad_records(run, plan)
     stage = plan.stage(run.start.attempt.stage)
     try:
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
@@ -91,7 +92,7 @@ class ReduceRunner:
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
         task.cursor = RecordCursor()
-        self.bad = task.bad_records = BadRecords(task.plan.input)
+        self.bad: BadRecords = task.bad_records
         self.written = 0  # The number of output records, which `write_results` sets.
         self.gives: Gives = "records"
         if is_stage_function(reducer):

@@ -29,6 +29,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import Task, task
 from jobrunner.engine.functions.user_function import AWAIT_HINT
 from jobrunner.protocol.values import EndCause
+from jobrunner.support.error_text import shorten
 from jobrunner.support.errors import BadInput, CorruptData, NonRetryableError, RequestRefused, StorageFailed, TaskError
 from jobrunner.support.ids import RecordPosition
 
@@ -456,7 +457,7 @@ def summary(error: BaseException) -> str:
     except Exception:
         # The error's __str__ may be user code.
         text = type(error).__name__
-    return escape_surrogates(text[:_MESSAGE_CHARS_MAX])
+    return escape_surrogates(shorten(text, _MESSAGE_CHARS_MAX))
 
 
 def user_traceback(error: BaseException) -> str:

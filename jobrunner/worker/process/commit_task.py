@@ -23,6 +23,7 @@ from jobrunner.data.storage.urls import is_local, is_object_store, local_path, s
 from jobrunner.engine.planner.plan import JobPlan, path_of_file
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
+from jobrunner.protocol.secret_masking import mask_values, secret_values
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult, Denial, Start, Winners
 from jobrunner.support.errors import CommitRefused, JobrunnerError, StagingGone, StorageFailed
@@ -65,7 +66,8 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     except CommitRefused as error:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _HOST_SPECIFIC_ERRORS:
             raise StorageFailed(error.message, url=plan.output.url) from error
-        outcome, detail = CommitOutcome.REFUSED, str(error)
+        outcome = CommitOutcome.REFUSED
+        detail = mask_values(str(error), secret_values(plan.params, os.environ))
 
     return CommitTaskResult(start.attempt, start.token, outcome, detail, report=report)
 

@@ -1,6 +1,7 @@
 """`on_error`, `retries` and `max_error_rate`, in jobs and in every kind of stage of a dataset."""
 
 import asyncio
+import os
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -334,3 +335,24 @@ def test_collect_keeps_records_only_with_an_output(caplog: pytest.LogCaptureFixt
 def test_invalid_arguments_are_refused(build: Any, message: str) -> None:
     with pytest.raises(jr.SpecError, match=message):
         build(jr.from_items(ROWS))
+
+
+def leak_secrets(row: Row) -> Row:
+    if row["n"] in BAD:
+        raise ValueError(f"refused {jr.param('api_key')} and {os.environ['SHOP_PASSWORD']}")
+    return row
+
+
+@pytest.mark.parametrize("after_shuffle", [False, True])
+def test_reason_of_kept_record_shows_no_secret(
+    after_shuffle: bool, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("SHOP_PASSWORD", "made-up-Lk2m90")
+    rows = jr.from_items(ROWS)
+    if after_shuffle:
+        rows = rows.sort("n")
+
+    result = rows.map(leak_secrets, on_error="keep").write_json("out", params={"api_key": "made-up-Zq7x41"}, **HERE)
+
+    assert {row["reason"] for row in kept()} == {"ValueError: refused *** and ***"}
+    assert "made-up" not in repr(result) + "".join(capfd.readouterr())

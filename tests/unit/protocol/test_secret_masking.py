@@ -212,3 +212,8 @@ def test_command_with_masked_value_is_not_offered_for_pasting() -> None:
     error = SpecError("failed")
     add_resume_note(error, mask_command(["jobrunner", "run", "a.py", "--param", f"password={SECRET}"]))
     assert error.__notes__ == ["to reuse its finished tasks, run it again with --resume"]
+
+
+def test_known_secret_is_masked_where_text_was_shortened() -> None:
+    text = "wait... bad key made-up-Zq... (made-up by made-...)"
+    assert mask_values(text, ["made-up-Zq7x41"]) == "wait... bad key ***... (made-up by made-...)"
