@@ -1,12 +1,16 @@
 """Jobs whose stages form a DAG, on a real cluster."""
 
+import shutil
+import time
 from pathlib import Path
 
 import pytest
 
+import jobrunner as jr
 from jobrunner import open_output
 from jobrunner.cli.output.formatting import status_text
 from jobrunner.commit.reader import verify_output
+from jobrunner.master.service.validation import STAGES_MAX
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for
@@ -84,3 +88,42 @@ def test_task_moves_many_times_its_memory_in_batches(tmp_path: Path) -> None:
     rows = list(open_output(tmp_path / "out"))
     assert sum(row["bytes"] for row in rows) == 1 << 30
     assert max(row["resident"] for row in rows) < 300 << 20, "batches have piled up"
+
+
+def pass_on(pair: tuple[str, int]) -> list[tuple[str, int]]:
+    word, count = pair
+    return [(word, count + 1)]
+
+
+def pass_on_behind_gate(pair: tuple[str, int]) -> list[tuple[str, int]]:
+    while not Path(jr.param("gate")).exists():
+        time.sleep(0.1)
+    return pass_on(pair)
+
+
+@pytest.mark.extended
+def test_longest_job_survives_late_loss_of_worker_and_leader(tmp_path: Path) -> None:
+    """All output is on the only worker, so every stage runs again, partly under a new leader."""
+    rounds = STAGES_MAX // 2
+    steps = [jr.Step(map=lambda line: [(word, 1) for word in line.split()], reduce=jr.Sum())]
+    steps += [jr.Step(map=pass_on, reduce=jr.Sum())] * (rounds - 2)
+    steps += [jr.Step(map=pass_on_behind_gate, reduce=jr.Sum())]
+    words, output, gate = tmp_path / "words", tmp_path / "out", tmp_path / "gate"
+    words.write_text("a b a\n")
+
+    with cluster_for(tmp_path, masters=3, workers=1, slots=1) as cluster:
+        handle = cluster.client.submit(jr.Job(steps=steps), input=words, output=output, params={"gate": gate})
+        wait_until(lambda: handle.status().stages[-2].running, timeout_s=500, what="the last round")
+        cluster.kill_worker()
+        shutil.rmtree(cluster.directory / "worker-0")
+        wait_until(lambda: not handle.status().stages[0].done, what="the loss of the worker")
+        cluster.start_missing()
+        wait_until(lambda: handle.status().stages[10].done, what="the rerun")
+        cluster.kill_leader()
+        gate.touch()
+        status = handle.ended(500, cleanup=True)
+
+    assert status.state == JobState.COMMITTED, status.error
+    assert len(status.stages) == STAGES_MAX
+    assert status.stages[0].attempts["done"] == 2
+    assert list(open_output(output)) == [("a", 1 + rounds), ("b", rounds)]

@@ -40,7 +40,7 @@ from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.consensus.world import MS
-from tests.support.masters.stage_graphs import GRAPHS, chain_of, shuffle_from
+from tests.support.masters.stage_graphs import GRAPHS, SHAPES, chain_of, shuffle_from
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
@@ -64,6 +64,7 @@ class SimJob:
     replace: bool = False  # May replace another job's output.
     empty: float = 0.0  # Fraction of maps with empty output.
     graph: str = ""  # A key of GRAPHS, or "" for a linear job.
+    stage_count: int = 0  # If it is set, `graph` is a key of SHAPES.
 
     def hosts(self, partition: int) -> list[DataHost]:
         """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
@@ -117,6 +118,8 @@ class SimJob:
 
     @cached_property
     def stages(self) -> list[StageSpec]:
+        if self.stage_count:
+            return SHAPES[self.graph](self.stage_count, self.reduces)
         if self.graph:
             return (GRAPHS | BALANCED_GRAPHS)[self.graph](self.maps, self.reduces)
         if self.map_only:

@@ -15,6 +15,7 @@ from random import Random
 
 from msgspec.structs import replace
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.protocol.worker import MapOutputs
 from jobrunner.support.ids import JobId, job_id_from_number
@@ -52,7 +53,7 @@ class ControlWorld(ConsensusWorld):
     def __init__(
         self, seed: int, variant: Variant = RAFT, *, faults: ControlFaults | None = None, load: Load | None = None,
         cluster: Settings | None = None, members: int | None = None, snapshots: bool = True, notices: bool = False,
-        hosts: bool = False, large_workers: int = 1,
+        hosts: bool = False, large_workers: int = 1, consensus: ConsensusSettings | None = None,
     ) -> None:  # fmt: skip
         """With `hosts`, workers run on separate hosts, with multi-host faults unless `faults` is given."""
         draw = Random(f"control {seed}")
@@ -79,7 +80,7 @@ class ControlWorld(ConsensusWorld):
         self._arrived: dict[tuple[str, str], int] = {}
         self._sent = 0
 
-        settings = draw_consensus(draw)
+        settings = consensus or draw_consensus(draw)
         if not snapshots:
             settings = replace(settings, snapshot_bytes=1 << 40)
         faults = faults or (ControlFaults.draw(draw).with_hosts(draw) if hosts else ControlFaults.draw(draw))
@@ -215,6 +216,23 @@ class ControlWorld(ConsensusWorld):
             if rate > 0:
                 repeat(rate, action, first=True)
         self.play(duration_us, proposals=0)
+
+    def play_until_late(self, shape: str, stage_count: int) -> None:
+        """Submit a job with many stages, and run it without faults until nine tenths of them are complete."""
+        id = job_id_from_number(self.seed << 8 | 255)
+        job = SimJob(
+            id, "/large", maps=1, reduces=2, fickle=False, failures_max=4, graph=shape, stage_count=stage_count
+        )
+        self._jobs[id] = job
+        faults, self.faults = self.faults, ControlFaults()
+        self.clients[0].submit(job)
+
+        def is_late() -> bool:
+            record = self.masters[0].state.jobs.get(id)
+            return record is not None and sum(stage.complete for stage in record.stages.values()) >= 0.9 * stage_count
+
+        assert self._run_until(stage_count * 1_000 * MS, is_late)
+        self.faults = faults
 
     def _draw_job(self, number: int) -> SimJob:
         rng, load = self.rng, self.load
