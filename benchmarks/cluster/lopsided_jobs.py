@@ -114,5 +114,5 @@ def _datasets(data: Path) -> "dict[str, jr.Dataset]":
         "row-number": numbered(),
         "hot-top-three": numbered("country").filter(jr.col("n") <= 3),
         "model-after-filter": jr.read_json(data / "notes.json").filter(jr.col("day") == 29).map(Model),
-        "model-after-listing": jr.from_items([0, 1]).flat_map(listing).map(Model),
+        "model-after-listing": jr.from_items([0, 1]).flat_map(listing).repartition().map(Model),
     }

@@ -304,6 +304,10 @@ class MapNode(Node, frozen=True, eq=False):
         return bool(self.resources.milli_gpus) or is_expensive(self.function, self.limits, self.policy)
 
     @property
+    def is_rate_limited(self) -> bool:
+        return bool(self.limits.rate)
+
+    @property
     def drops_failed_records(self) -> bool:
         return self.policy is not None and self.policy.on_error != "fail"
 

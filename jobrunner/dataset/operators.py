@@ -14,7 +14,7 @@ import base64
 import inspect
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import chain, count, groupby, islice, repeat, starmap
@@ -172,16 +172,8 @@ class Fused(msgspec.Struct, frozen=True):
                 # Asking this split for a file name raises NonRetryableError.
                 task().split = task().whole_split = UnknownSplit(files=0)
         hook_calls: list[Iterator[object]] = []
-        return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
-
-
-def run_chain(
-    operators: Sequence[Operator], items: Iterator[Any], item_form: str, hook_calls: list[Iterator[object]]
-) -> Iterator[object]:
-    """Like `chained`, but results in chunks become records."""
-    results = chained(operators, items, item_form, hook_calls)
-    result_form = operators[-1].gives if operators else item_form
-    return _as_records(results, result_form) if result_form == "chunks" else results
+        results = chained(self.operators, iter(stream), self.takes, hook_calls)
+        return chain(results, _finish(hook_calls, self.steps))
 
 
 def chained(

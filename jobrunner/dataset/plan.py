@@ -446,6 +446,10 @@ class Node(msgspec.Struct, frozen=True, eq=False, dict=True):
         return any(map(is_expensive, self.functions))
 
     @property
+    def is_rate_limited(self) -> bool:
+        return False
+
+    @property
     def drops_failed_records(self) -> bool:
         """Whether the job goes on without a record for which the node's function fails."""
         return False

@@ -1,44 +1,32 @@
 """The operators that divide rows evenly among tasks, in order, together with their places in the input.
 
-    rows ─► Send ─► count, and cut into even ranges ─► Receive ─► the steps that follow
-
-Spreading for an expensive function must not change what that function can do. So both ends may have a `chain`, which
-is the steps that follow. The sender runs it for records that cannot leave their task, and sends the results instead.
+rows ─► Send ─► count, and cut into even ranges ─► Receive ─► the steps that follow
 """
 
-import os
 import pickle
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import tzinfo
-from enum import Enum
-from io import BytesIO
 from itertools import chain, groupby, pairwise
 from operator import attrgetter, itemgetter
-from types import FunctionType
 from typing import Any
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import batch_of, binary_column, copy_if_table, number_column, numbers_of
-from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.arrow import batch_of, binary_column, number_column, numbers_of
 from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.binary.whole_files import File
 from jobrunner.data.formats.inputs import RecordReader
 from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
-from jobrunner.dataset.operators import OnBatches, Operator, chained, run_chain, tracked_records
+from jobrunner.dataset.operators import OnBatches, Operator, chained, tracked_records
 from jobrunner.dataset.origins import mark_of_row, task_cursor
 from jobrunner.dataset.plan import HIDDEN_PREFIX
-from jobrunner.dataset.records.chunks import Chunk, chunks_of
+from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.tables.batches import with_columns
 from jobrunner.dataset.tables.exchange import FIELDS_COLUMN
 from jobrunner.engine.functions.context import SplitInfo, StoredBatches, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
-from jobrunner.engine.functions.reducers import BadValue
-from jobrunner.engine.runtime.temporary_files import temporary_names
 from jobrunner.support.ids import RecordPosition
 
 _CONTEXT = f"{HIDDEN_PREFIX}context"
@@ -49,19 +37,12 @@ _PICKLE = f"{HIDDEN_PREFIX}pickle"
 _RECORDS_MAX = 1_024
 _BYTES_MAX = 1 << 20
 
-# These are compared by identity, but a copy is the same object, or as good.
-_SAFE_TO_COPY = (type, Enum, FunctionType, tzinfo, BytesIO, File)
-
-# This finds a sentinel such as `MISSING = object()` inside any other object.
-_PICKLED_SENTINEL = b"cbuiltins\nobject\n"
-
 
 class _Context(msgspec.Struct, frozen=True):
     """What the sending task knew about a run of rows."""
 
     split: SplitInfo | UnknownSplit | None
     whole_split: SplitInfo | UnknownSplit | None
-    is_result: bool  # The rows have passed through the chain already.
 
     def column(self, rows: int) -> pa.Array:
         values = binary_column([pickle.dumps(self)])
@@ -103,7 +84,7 @@ class SendRows(OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         bad = task().bad_records
         for batch in filter(len, items):
-            columns = {_CONTEXT: _Context(task().split, task().whole_split, is_result=False).column(len(batch))}
+            columns = {_CONTEXT: _Context(task().split, task().whole_split).column(len(batch))}
             if self.keeps_places and (origin := mark_of_row(batch, 0).source):
                 columns[_PLACE] = binary_column([_encode_place(origin.position(row), bad) for row in range(len(batch))])
             yield with_columns(batch, columns)
@@ -125,22 +106,19 @@ class SendJson(Operator, frozen=True):
             if self.keeps_places:
                 places = [_encode_place(mark.position(), bad) for mark in map(chunk.mark, chunk.numbers.tolist())]
 
-            context = _Context(task().split, task().whole_split, is_result=False)
+            context = _Context(task().split, task().whole_split)
             yield _batch_of_pickles(pickler.dump_immutable(chunk.rows()), places=places, context=context)
 
 
 class SendRecords(Operator, frozen=True):
-    """Pickle records. From the first one that cannot leave the task, pickle the results of `chain` if there is one."""
+    """Pickle records of any type."""
 
     keeps_places: bool
-    chain: tuple[Operator, ...] = ()
-    feeds_output: bool = False  # The results of `chain` are only written, so their classes do not matter.
-    used_fields: tuple[str, ...] | None = None  # If known, the only fields of those results whose values are used.
 
     gives = "batches"
 
-    def start(self, items: Iterator[object], hook_calls: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
-        for context, entries in groupby(self._entries(items, hook_calls), itemgetter(0)):
+    def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
+        for context, entries in groupby(self._entries(items), itemgetter(0)):
             places = list[bytes]()
             pickles = list[bytes]()
             size = 0
@@ -154,110 +132,25 @@ class SendRecords(Operator, frozen=True):
                 size += len(data)
             yield _batch_of_pickles(pickles, places=places, context=context)
 
-    def _entries(
-        self, records: Iterator[object], hook_calls: list[Iterator[object]]
-    ) -> Iterator[tuple[_Context, bytes, bytes]]:
-        """Yield the context, the place and the pickle of each record or result."""
+    def _entries(self, records: Iterator[object]) -> Iterator[tuple[_Context, bytes, bytes]]:
+        """Yield the context, the place and the pickle of each record."""
         current = task()
         cursor = task_cursor()
-        pickler = _RecordPickler(checks_copies=bool(self.chain))
-
-        def place() -> bytes:
+        pickler = RowPickler()
+        for record in records:
+            place = b""
             # Without a record, the cursor knows only the batch from which this one derives.
             if self.keeps_places and (mark := cursor.mark(is_durable=False)).record is not msgspec.UNSET:
-                return _encode_place(mark.position(), current.bad_records)
-            return b""
+                place = _encode_place(mark.position(), current.bad_records)
 
-        for record in records:
-            if (data := pickler.movable(record)) is None:
-                for result in run_chain(self.chain, chain([record], records), "records", hook_calls):
-                    context = _Context(current.split, current.whole_split, is_result=True)
-                    yield context, place(), self._pickled_result(result, pickler)
-                return
-
-            yield _Context(current.split, current.whole_split, is_result=False), place(), data
-
-    def _pickled_result(self, result: object, pickler: RowPickler) -> bytes:
-        try:
-            # The pickle of a slice would include the whole table.
-            return pickler.dump(copy_if_table(result))
-        except BadValue:
-            if self.used_fields is not None and (row := as_row(result)) is not None:
-                return pickler.dump({name: row[name] if name in self.used_fields else None for name in row})
-            if not self.feeds_output:
-                raise
-            return pickler.dump(_with_plain_dicts(result))
+            parts = (*record, *record.values()) if type(record) is dict else (record,)
+            data = pickler.dump_flat(record) if IMMUTABLE.issuperset(map(type, parts)) else pickler.dump(record)
+            yield _Context(current.split, current.whole_split), place, data
 
 
 def _batch_of_pickles(pickles: Sequence[bytes], *, places: Sequence[bytes], context: _Context) -> pa.RecordBatch:
     columns = {_PICKLE: binary_column(pickles, pa.large_binary()), _PLACE: binary_column(places)}
     return batch_of(columns | {_CONTEXT: context.column(len(pickles))}, len(pickles))
-
-
-class _RecordPickler(RowPickler):
-    def __init__(self, *, checks_copies: bool) -> None:
-        super().__init__()
-        self._checks_copies = checks_copies
-        self._temporary_names = temporary_names() if checks_copies else ()
-        self._local_names = (_PICKLED_SENTINEL, os.fsencode(task().scratch))
-
-    def movable(self, record: object) -> bytes | None:
-        """Return a record's pickle. With `checks_copies`, return None if another task could not use a copy instead."""
-        is_flat = IMMUTABLE.issuperset(map(type, (*record, *record.values()) if type(record) is dict else (record,)))
-        try:
-            data = self.dump_flat(record) if is_flat else self.dump(record)
-            if not self._checks_copies:
-                return data
-            if not is_flat:
-                load_rows(data)
-                if _relies_on_identity(record):
-                    return None
-        except Exception:
-            # The methods that pickle calls may be the user's code, and raise anything.
-            if self._checks_copies:
-                return None
-            raise
-
-        # A `Path` may be pickled in parts, so any of them counts once the scratch directory is in use.
-        if not is_flat and b"pathlib" in data and os.path.exists(task().scratch):
-            return None
-        return None if max(map(data.find, (*self._local_names, *self._temporary_names))) >= 0 else data
-
-
-def _relies_on_identity(record: object) -> bool:
-    """Return whether a record holds an object without `__eq__`, whose copy would fail `is`, `==` and `in`."""
-    pending = [record]
-    if _has_only_identity(record) and (attributes := getattr(record, "__dict__", None)):
-        # The record's own class only carries its fields.
-        pending = [attributes]
-
-    # The values keep their ids from being reused.
-    seen: dict[int, object] = {}
-    while pending:
-        value = pending.pop()
-        if type(value) in IMMUTABLE or id(value) in seen or isinstance(value, _SAFE_TO_COPY):
-            continue
-        if _has_only_identity(value):
-            return True
-
-        seen[id(value)] = value
-        if isinstance(value, list | tuple | set | frozenset):
-            pending += value
-        elif (row := as_row(value)) is not None:
-            pending += [*row, *row.values()]
-    return False
-
-
-def _has_only_identity(value: object) -> bool:
-    return type(value).__eq__ is object.__eq__ and not isinstance(value, _SAFE_TO_COPY)
-
-
-def _with_plain_dicts(value: object) -> object:
-    if (row := as_row(value)) is not None:
-        return {name: _with_plain_dicts(field) for name, field in row.items()}
-    if type(value) is list or type(value) is tuple:
-        return type(value)(map(_with_plain_dicts, value))
-    return value
 
 
 class SendKnownFields(OnBatches, frozen=True):
@@ -280,14 +173,14 @@ class _Run(msgspec.Struct, frozen=True):
     rows: pa.RecordBatch
 
     @property
-    def group(self) -> tuple[bool, str]:
-        """Equal for the runs that one call of the chain may buffer together, without losing the name of their file."""
+    def path(self) -> str:
+        """The input file, if known. One call of the chain may buffer the runs of a file without losing its name."""
         split = self.context.whole_split
-        return self.context.is_result, split.path if isinstance(split, SplitInfo) else ""
+        return split.path if isinstance(split, SplitInfo) else ""
 
 
 class Receive(Operator, frozen=True):
-    """Restore the rows with their splits and places, and pass them through `chain`."""
+    """Restore the rows with their splits and places, and pass them through `chain`, one file at a time."""
 
     sent_form: str  # "records" or "batches".
     chain: tuple[Operator, ...] = ()
@@ -308,17 +201,12 @@ class Receive(Operator, frozen=True):
 
     def _results(self, runs: Iterator[_Run], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         is_empty = True
-        for (is_result, _), group in groupby(runs, attrgetter("group")):
+        for _, group in groupby(runs, attrgetter("path")):
             is_empty = False
             first = next(group)
             group_runs = chain([first], group)  # noqa: B031 - the first run is put back
             task().split = task().whole_split = first.context.whole_split
-
-            if is_result:
-                results = _restored(group_runs, "records")
-                yield from chunks_of(results) if self.gives == "chunks" else results
-            else:
-                yield from chained(self.chain, _restored(group_runs, self.sent_form), self.sent_form, hook_calls)
+            yield from chained(self.chain, _restored(group_runs, self.sent_form), self.sent_form, hook_calls)
 
         # The first task is empty only if all are. Even then, setup() and close() may give records.
         if is_empty and task().partition == 0:

@@ -25,6 +25,9 @@ _WEIGHT_MIN = 0.05
 
 _FUNCTION_S_MIN = 0.5
 
+# Spreading the rows of a shorter task would cost about as much as it saves.
+_UNEVEN_TASK_MS = 2_000
+
 # A function that imports newly installed packages may spend this long compiling them.
 _COMPILE_S = 20
 
@@ -62,6 +65,15 @@ class TimelineLoss(msgspec.Struct, frozen=True):
     cause: str
 
 
+class UnevenStage(msgspec.Struct, frozen=True):
+    """A running stage with no task left to start, whose expensive `call` only `repartition` may spread."""
+
+    name: str
+    call: str
+    running_ms: Sequence[int]  # The time so far of each running task.
+    idle_slots: int  # The further tasks of this stage that could run now.
+
+
 class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     """What the masters know about a job besides its status."""
 
@@ -71,6 +83,7 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     losses: Sequence[TimelineLoss] = ()
     slots: int = 0  # The number of slots in the cluster.
     is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
+    uneven_stages: Sequence[UnevenStage] = ()
 
 
 _Finding = tuple[float, Advice]  # The weight and the advice.
@@ -86,6 +99,8 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
     advice = [advice for _, advice in findings]
     if slowest := _installation_advice(status) or _slowest_function(status, timeline):
         advice.insert(0, slowest)
+    if timeline is not None and (uneven := _uneven_calls(timeline)):
+        advice.insert(0, uneven)
     return tuple(advice[:_SHOWN_MAX])
 
 
@@ -125,6 +140,18 @@ def _slowest_function(status: JobStatus, timeline: Timeline | None) -> Advice | 
     stage = next(stage for stage in status.stages if slowest in stage.functions)
     remedy = _function_remedy(slowest, is_in_one_task=_waits_for_one_task(stage, status.skew, timeline or Timeline()))
     return Advice(kind="slow_function", finding=finding, remedy=remedy)
+
+
+def _uneven_calls(timeline: Timeline) -> Advice | None:
+    """Return advice if a few long tasks have most of an expensive function's work, while as many slots are idle."""
+    for stage in timeline.uneven_stages:
+        tasks = len(stage.running_ms)
+        has_most_work = 2 * sum(stage.running_ms) >= timeline.busy_ms[stage.name]
+        if has_most_work and max(stage.running_ms) >= _UNEVEN_TASK_MS and stage.idle_slots >= tasks:
+            finding = f"Most of the work of {stage.call} is in {counted(tasks, 'task')}, while other slots are idle."
+            remedy = "Rows from your own code stay in their task. To spread them, call repartition() before this step."
+            return Advice(kind="uneven_calls", finding=finding, remedy=remedy)
+    return None
 
 
 def _waits_for_one_task(stage: StageStatus, skew: JobSkew | None, timeline: Timeline) -> bool:

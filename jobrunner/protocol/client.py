@@ -156,6 +156,8 @@ class SubmitJob(Message, frozen=True):
     min_rows: Natural = 0  # The job fails if it would write fewer rows than this.
     may_fail_all_calls: bool = False  # No share of failed calls fails the job, unless it `is_incremental`.
     is_incremental: bool = False  # The commit records the input as loaded, so failed records never return.
+    # By stage, a dataset's expensive call whose rows only `repartition` may spread. For advice only.
+    uneven_calls: dict[StageName, str] = msgspec.field(default_factory=dict)
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

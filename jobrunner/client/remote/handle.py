@@ -149,6 +149,7 @@ class JobHandle(NoPublicConstructor):
         self._storage = storage
         self._connection = connection
         self._has_waited_for_output = False
+        self._has_warned_of_uneven_calls = False
         self._commit_seen_at = math.inf
 
     def __repr__(self) -> str:
@@ -248,11 +249,18 @@ class JobHandle(NoPublicConstructor):
         """Return the status at the job's end or after `wait_ms`. Raises TimeoutError without a leader at `deadline`."""
         request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
         try:
-            return await self._connection.poll(request, JobStatus, deadline=deadline)
+            status = await self._connection.poll(request, JobStatus, deadline=deadline)
         except ClusterUnavailable as error:
             if time.monotonic() < deadline:
                 raise
             raise TimeoutError(f"the state of job {self.id} is unknown: {error}") from error
+
+        for advice in status.advice:
+            # The user may want to restart now.
+            if advice.kind == "uneven_calls" and not self._has_warned_of_uneven_calls:
+                self._has_warned_of_uneven_calls = True
+                logger.warning("%s", advice)
+        return status
 
     def _check_output(self, status: JobStatus, deadline: float) -> None:
         """Wait until this host sees a committed output, or clean up one that no worker could access."""

@@ -6,15 +6,14 @@ node with several consumers, whose records are stored so that they are computed 
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import unwrapped
-from jobrunner.data.formats.registry import input_format, is_built_in
+from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.fields import FieldStep
@@ -38,7 +37,7 @@ from jobrunner.dataset.operators import (
 )
 from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.records.columns import ChunksToOutput, CopyRecords, Projector
-from jobrunner.dataset.records.field_notes import NoteFields, ReceiveFields, SendFields
+from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.known_types import ToKnownTypes
 from jobrunner.dataset.scans.interface import PrunedSource
@@ -60,7 +59,6 @@ _SAMPLED_BRANCHES_MAX = 250
 _USEFUL_TASKS_MAX = 64
 
 _NAMED_CALLS_MAX = 4
-_NO_STEP = -1
 
 # Leaves room for the suffixes of the stages that the graph adds.
 _NAME_CHARS_MAX = 22
@@ -251,6 +249,10 @@ class Stages:
             operations.update(dict.fromkeys((*stage.parents, *stage.broadcasts), operations[stage.name]))
         return operations
 
+    def running_any_of(self, calls: Container[CallSite]) -> dict[str, str]:
+        """Map each stage that runs one of these calls to a description of it."""
+        return {name: str(call) for name, own_calls in self._calls.items() for call in own_calls if call in calls}
+
     def close(self, branch: Branch) -> str:
         if branch.spread is not None:
             branch = self._with_closed_senders(branch, branch.spread)
@@ -392,25 +394,13 @@ class Stages:
         rest = following[len(chain) :]
         sends_places_on = any(getattr(operator, "keeps_places", False) for operator in following)
         keeps_places = spread.is_automatic or sends_places_on or any(operator.policies for operator in following)
-        feeds_output = bool(rest) and isinstance(rest[-1], ToOutput | ToLines | ChunksToOutput)
 
         senders = []
         for sender in spread.senders:
-            # Functions with different resources never share a task, so their records must be picklable anyway.
-            resources = tuple(dict.fromkeys([*sender.resources, *branch.resources]))
             if receive.gives == "batches":
                 sender = sender.then(SendRows(keeps_places))
             elif sender.gives_parsed_json:
                 sender = sender.then(SendJson(keeps_places))
-            elif _may_give_any_object(sender) and chain and len(resources) <= 1:
-                sender, edges = self.with_broadcasts(sender, branch.broadcasts)
-                send = SendRecords(
-                    keeps_places,
-                    _moved_chain(chain, edges),
-                    feeds_output=feeds_output,
-                    used_fields=_packed_fields(rest),
-                )
-                sender = replace(sender.then(send), resources=resources)
             else:
                 sender = sender.then(SendRecords(keeps_places))
 
@@ -508,15 +498,6 @@ def spread_branch(spread: Spread, *, tasks: int = 0) -> Branch:
     )
 
 
-def _may_give_any_object(branch: Branch) -> bool:
-    """Return whether a branch's records may come from the user's code, without having been pickled since."""
-    if branch.source is not None:
-        format = unwrapped(input_format(branch.source.format))
-        if isinstance(format, Files) or not (is_built_in(format) or isinstance(format, Items)):
-            return True
-    return any(operator.functions for operator in branch.operators)
-
-
 def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:
     """Return the first operators of a stage that may run in any task, up to the last one that needs whole records."""
     end = 0
@@ -528,36 +509,6 @@ def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:
         if operator.functions or extracts_fields or isinstance(operator, ToCount | Project):
             end = position + 1
     return tuple(operators[:end])
-
-
-def _packed_fields(operators: Sequence[Operator]) -> tuple[str, ...] | None:
-    """Return the fields whose values the operators use, if they only pack records for a shuffle."""
-    from jobrunner.dataset.records.transport import Pack
-
-    match [operator for operator in operators if not isinstance(operator, NoteFields)]:
-        case [Pack(used_fields=tuple(used)) as pack]:
-            keys = list(filter(None, [pack.key, pack.order, pack.argument]))
-            if all(key.columns is not None for key in keys):
-                return (*used, *(name for key in keys for name in key.columns or ()))
-    return None
-
-
-def _moved_chain(chain: Sequence[Operator], edges: Sequence[int]) -> tuple[Operator, ...]:
-    """Adapt operators to another stage, which has their broadcasts at the positions `edges`, but not their steps."""
-    moved = []
-    for operator in chain:
-        fields = msgspec.structs.asdict(operator)
-        changes: dict[str, object] = {name: edges[fields[name]] for name in fields.keys() & {"edge", "summary_edge"}}
-        if "edges" in fields:
-            changes["edges"] = tuple(edges[edge] for edge in fields["edges"])
-        if "chain" in fields:
-            changes["chain"] = _moved_chain(fields["chain"], edges)
-        if "step" in fields:
-            changes["step"] = _NO_STEP
-
-        if not isinstance(operator, NoteFields):
-            moved.append(replace(operator, **changes))
-    return tuple(moved)
 
 
 def _input_form(branch: Branch) -> Takes:

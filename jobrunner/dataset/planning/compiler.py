@@ -41,7 +41,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.shared_sources import with_shared_sources
-from jobrunner.dataset.planning.spreading import nodes_to_spread, useful_tasks
+from jobrunner.dataset.planning.spreading import calls_that_may_be_uneven, nodes_to_spread, useful_tasks
 from jobrunner.dataset.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
@@ -150,7 +150,10 @@ def compile_plan(
     graph = stages.builder.build()
     if sink == "encoded":
         graph = msgspec.structs.replace(graph, named_outputs={FIELDS_OUTPUT: output_format("jsonl")})
-    graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
+    uneven_calls = stages.running_any_of(calls_that_may_be_uneven(compiler.plan))
+    graph = msgspec.structs.replace(
+        graph, dataset_summary=summary(plan.root), operations=stages.operations(graph), uneven_calls=uneven_calls
+    )
     check_loop_variables(graph.user_functions())
 
     mark_depth = compiler.types.mark_depth(output)

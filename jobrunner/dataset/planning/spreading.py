@@ -2,6 +2,9 @@
 
 Most rows may be in a few tasks, for example after reading one gzip file. That is slow if an expensive function
 follows, or a broadcast join that finds many matches for each row.
+
+Rows that come from the user's code are spread only by `repartition`. Spreading copies them, runs that code to its end
+before the next step starts, and needs it to be deterministic, any of which can change a job's result.
 """
 
 from collections.abc import Hashable, Iterable, Sequence
@@ -14,7 +17,7 @@ import msgspec
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, unwrapped
+from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, InputFormat, unwrapped
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.source_kinds import MemorySource, scan_listing_of, scan_work_of, urls_or_default
 from jobrunner.data.formats.textual.jsonl import JsonLines
@@ -22,7 +25,8 @@ from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.dataset import nodes
-from jobrunner.dataset.plan import Key, Node, is_limit, topological
+from jobrunner.dataset.expressions.tree import polars_calls_in
+from jobrunner.dataset.plan import CallSite, Key, Node, is_limit, topological
 from jobrunner.dataset.planning.estimates import SPLIT_ROW_PARTS, Estimates, local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.engine.planner.file_cuts import read_context
@@ -55,32 +59,79 @@ def nodes_to_spread(plan: ResolvedPlan, estimates: Estimates, *, busy_joins: Ite
     """
     before_limits = set[Node]()
     before_calls = set[Node]()
+    from_user_code = _nodes_after_user_code(plan)
     spread = set[Node]()
     for node in reversed(topological(plan.root)):
         inputs = _inputs_in_same_task(plan, node)
         if is_limit(node) or node in before_limits:
             before_limits.update(inputs)
 
-        if node in before_calls and node not in before_limits and _has_few_tasks(plan, node):
+        may_spread = node not in before_limits and node not in from_user_code
+        if node in before_calls and may_spread and _has_few_tasks(plan, node):
             spread.add(node)
         elif node in before_calls:
             before_calls.update(inputs)
 
-        # The function of a grouping or a window runs in the tasks of its own shuffle.
-        if node.has_expensive_calls and all(use.is_join_side or not use.shuffles for use in node.uses):
+        if _makes_expensive_calls_in_place(node):
             before_calls.update(node.inputs)
 
     def inputs_since_spreading(node: Node) -> list[Node]:
         return [source for source in _inputs_in_same_task(plan, node) if source not in spread]
 
-    # Spread directly before a join, so that the user's earlier functions still get the records themselves.
     for join in busy_joins:
         probe = _multiplied_input(plan, join, estimates)
-        if probe is None or probe in before_limits:
+        if probe is None or probe in before_limits or probe in from_user_code:
             continue
         if any(_has_few_tasks(plan, step) for step in topological(probe, inputs_since_spreading)):
             spread.add(probe)
     return spread
+
+
+def calls_that_may_be_uneven(plan: ResolvedPlan) -> set[CallSite]:
+    """Return the expensive calls whose rows only `repartition` may spread, unless a rate limit sets their pace."""
+    from_user_code = _nodes_after_user_code(plan)
+    return {
+        node.call
+        for node in topological(plan.root)
+        if _makes_expensive_calls_in_place(node)
+        and not from_user_code.isdisjoint(node.inputs)
+        and not node.is_rate_limited
+    }
+
+
+def _makes_expensive_calls_in_place(node: Node) -> bool:
+    # The function of a grouping or a window runs in the tasks of its own shuffle.
+    return node.has_expensive_calls and all(use.is_join_side or not use.shuffles for use in node.uses)
+
+
+def _nodes_after_user_code(plan: ResolvedPlan) -> set[Node]:
+    """Return the nodes whose rows have passed through the user's code since the last shuffle."""
+    found = set[Node]()
+    for node in topological(plan.root):
+        if _runs_user_code(plan, node) or not found.isdisjoint(_inputs_in_same_task(plan, node)):
+            found.add(node)
+    return found
+
+
+def _runs_user_code(plan: ResolvedPlan, node: Node) -> bool:
+    """Return whether the user's code makes or sees a node's rows in the tasks that give them."""
+    match node:
+        case nodes.DecodeNode():
+            return False
+        case nodes.ReadNode():
+            # Such a record may be any object, or stand for a file that is open only in its task.
+            format = unwrapped(input_format(node.source.format))
+            return node not in plan.scans and (isinstance(format, Files) or not _is_ours(format))
+
+    harmless = [call.function for call in polars_calls_in(node.expressions)]
+    if plan.shuffles(node):
+        # Key functions run before the shuffle.
+        harmless += [function for use in node.uses for key in (use.key, *use.compared) for function in key.functions]
+    return not set(map(id, harmless)).issuperset(map(id, node.functions))
+
+
+def _is_ours(format: InputFormat) -> bool:
+    return is_built_in(format) or isinstance(format, Items)
 
 
 def _inputs_in_same_task(plan: ResolvedPlan, node: Node) -> Sequence[Node]:
@@ -115,11 +166,9 @@ def _may_unbalance(node: Node) -> bool:
         case nodes.DecodeNode():
             # A stored batch is one line, which cannot be divided.
             return node.method == "map_batches"
-        case nodes.MapNode():
-            return node.method in ("filter", "flat_map")
         case nodes.FilterNode() | nodes.KeyFilterNode() | nodes.ExplodeNode():
             return True
-        case nodes.JoinNode() | nodes.WindowNode() | nodes.MapGroupsNode():
+        case nodes.JoinNode() | nodes.WindowNode():
             return True
     return is_limit(node)
 

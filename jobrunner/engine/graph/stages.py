@@ -236,6 +236,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     module: str = ""  # The module that defines the job. Workers import it first.
     dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
+    uneven_calls: Mapping[str, str] = {}  # See `SubmitJob`.
     # Settings derived from options such as Hadoop Streaming's, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
     # Until a dataset is compiled, the types that earlier loads have recorded. Then those that this load records.
@@ -265,6 +266,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
             stages=built.stages,
             schemas=built.schemas,
             operations=built.operations,
+            uneven_calls=built.uneven_calls,
             inferred_types=built.inferred_types,
             logical_plan=None,
         )

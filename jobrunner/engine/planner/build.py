@@ -563,6 +563,7 @@ def build_job(
         keeps=_retention(plan),
         key=request.key,
         operations={StageName(stage): name for stage, name in request.graph.operations.items()},
+        uneven_calls={StageName(stage): _display_label(call) for stage, call in request.graph.uneven_calls.items()},
         labels={StageName(stage.name): _display_label(stage.label) for stage in request.graph.stages},
         is_split_by_size=not fills_slots,
         queue=options["queue"] or DEFAULT_QUEUE,

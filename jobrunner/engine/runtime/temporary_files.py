@@ -5,11 +5,8 @@ The files of other calls stay until the slot exits, because a later function may
 
 import os
 import tempfile
-from collections import deque
-from collections.abc import Iterable
-from functools import cache, cached_property
+from functools import cached_property
 
-from jobrunner.engine.shipping.loading.audit import listen
 from jobrunner.support.system.files import make_directories, remove_tree
 from jobrunner.support.system.portability import short_path
 
@@ -18,8 +15,6 @@ _ROOT_BYTES_MAX = 56
 
 # A directory with more entries is replaced, so that listing it stays cheap.
 _LISTED_MAX = 200
-
-_NAMES_MAX = 64
 
 
 class TemporaryFiles:
@@ -47,8 +42,6 @@ class TemporaryFiles:
         if len(self._earlier) > _LISTED_MAX:
             self._number += 1
         self._earlier = self._names()
-        if (name := os.fsencode(self.short_directory)) not in _created_names():
-            _created_names().append(name)
 
     def delete_files_of_call(self) -> None:
         for name in set(self._names()).difference(self._earlier):
@@ -66,18 +59,3 @@ def use_temporary_directory(directory: str) -> None:
     """Make this process, its libraries and its subprocesses create their temporary files in `directory`."""
     if tempfile.tempdir != directory:
         tempfile.tempdir = os.environ["TMPDIR"] = directory
-
-
-@cache
-def _created_names() -> deque[bytes]:
-    names = deque[bytes](maxlen=_NAMES_MAX)
-    listen(
-        ["tempfile.mkstemp", "tempfile.mkdtemp"], lambda _, paths: names.append(os.fsencode(os.path.basename(paths[0])))
-    )
-    return names
-
-
-def temporary_names() -> Iterable[bytes]:
-    """Return a live view of the names of the latest files and directories that `tempfile` creates from now on."""
-    _created_names().clear()
-    return _created_names()

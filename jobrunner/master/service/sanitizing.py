@@ -52,6 +52,8 @@ def _sanitize_job(job: SubmitJob) -> SubmitJob:
     """Sanitize a job. Its command and parameters are only escaped, because the submitter has already masked them."""
     if job.operations:
         job = replace(job, operations={stage: sanitize(name) for stage, name in job.operations.items()})
+    if job.uneven_calls:
+        job = replace(job, uneven_calls={stage: sanitize(call) for stage, call in job.uneven_calls.items()})
     if job.labels:
         job = replace(job, labels={stage: sanitize(label) for stage, label in job.labels.items()})
     return replace(

@@ -113,7 +113,7 @@ def _check_job(job: SubmitJob) -> None:
     _check_range("the number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for blob in job.large_blobs:
         _check_format("blob", blob.hash, HASH, "a SHA-256 hash")
-    for name, label in [*job.labels.items(), *job.operations.items()]:
+    for name, label in [*job.labels.items(), *job.operations.items(), *job.uneven_calls.items()]:
         _check_lengths(NAME_CHARS_MAX, {"stage": name, "label": label})
     for path in job.rules.inputs:
         _check_lengths(URL_CHARS_MAX, {"input": path.url})

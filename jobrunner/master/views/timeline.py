@@ -4,8 +4,9 @@ from collections.abc import Iterator
 
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import slots_for
 from jobrunner.master.state.tasks import RUN_FIELDS, StageRecord, TaskState
-from jobrunner.protocol.advice import LONG_MS, Timeline, TimelineAttempt, TimelineLoss
+from jobrunner.protocol.advice import LONG_MS, Timeline, TimelineAttempt, TimelineLoss, UnevenStage
 
 _SAMPLED_TASKS_MAX = 2_000
 
@@ -42,7 +43,33 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
         ],
         slots=sum(session.slots for session in state.sessions.live.values()),
         is_split_by_size=job.submit.is_split_by_size,
+        uneven_stages=list(_uneven_stages(state, job, end_ms)),
     )
+
+
+def _uneven_stages(state: MasterState, job: JobRecord, now_ms: int) -> Iterator[UnevenStage]:
+    for name, stage in job.stages.items():
+        if name in job.submit.uneven_calls and stage.running and not stage.open_count:
+            running_ms = [now_ms - attempt.at_ms for attempt in stage.running.values()]
+            idle_slots = _tasks_at_once(state, job, stage) - len(running_ms)
+            yield UnevenStage(name, job.submit.uneven_calls[name], running_ms=running_ms, idle_slots=idle_slots)
+
+
+def _tasks_at_once(state: MasterState, job: JobRecord, stage: StageRecord) -> int:
+    """Return how many tasks of a stage fit in the slots that other jobs leave."""
+    request = stage.spec.resources
+    fitting = 0
+    for shape, workers in state.assigned.shapes.items():
+        slots, capacity = shape
+        if capacity.reserved is not None:
+            # An elastic cluster returns its idle slots, so assume that it could get them back.
+            return job.submit.slots_max or stage.spec.tasks
+        if task_slots := slots_for(request, shape):
+            by_gpus = 1000 * capacity.gpus // request.milli_gpus if request.milli_gpus else slots
+            fitting += workers * min(slots // task_slots, by_gpus)
+
+    used_by_others = sum(slots for id, slots in state.assigned.slots.jobs.items() if id != job.submit.job)
+    return min(fitting, state.assigned.slots_total - used_by_others, job.submit.slots_max or fitting)
 
 
 def _sampled_attempts(stage: StageRecord, stride: int, elapsed_ms: int) -> Iterator[TimelineAttempt]:

@@ -515,3 +515,25 @@ def test_windows_of_a_partition_larger_than_memory_survive_a_lost_worker(tmp_pat
     assert found["id"].to_pylist() == in_order
     assert found["later"].to_pylist() == [*in_order[1:], None]
     assert found["rows"].unique().to_pylist() == [HUGE_ROWS]
+
+
+def test_running_job_warns_of_expensive_calls_in_one_task(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    gate = tmp_path / "gate"
+
+    def label(id: int) -> int:
+        while not gate.exists():
+            jr.task().progress()
+            time.sleep(0.02)
+        return id
+
+    labels = jr.from_items([3]).flat_map(range).map(label, retries=1)
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster, ThreadPoolExecutor() as threads:
+        run = threads.submit(labels.collect, cluster=cluster.client)
+        try:
+            wait_until(lambda: "repartition()" in caplog.text, what="the warning")
+        finally:
+            gate.touch()
+        assert run.result(120) == [0, 1, 2]
+
+    (warning,) = (message for message in caplog.messages if "repartition()" in message)
+    assert "map(label) at test_datasets.py" in warning

@@ -236,7 +236,8 @@ def test_similar_documents_get_similar_embeddings(tmp_path: Path, monkeypatch: p
     programs = environment_with("sentence-transformers==6.3.0")
     monkeypatch.delenv("SSL_CERT_FILE")  # See tests/conftest.py.
     with clone(tmp_path):
-        Path("embed.py").write_text(block("embeddings.md", "python"))
+        program = "\n".join(text for language, text in blocks(RECIPES / "embeddings.md") if language == "python")
+        Path("embed.py").write_text(program)
         subprocess.run([programs / "python", "embed.py"], check=True)
     table = pyarrow.parquet.read_table(tmp_path / "embeddings").sort_by("id")
     assert table["embedding"].type == pa.list_(pa.float32(), 384)
@@ -244,6 +245,7 @@ def test_similar_documents_get_similar_embeddings(tmp_path: Path, monkeypatch: p
     similarity = vectors @ vectors.T
     assert np.allclose(similarity.diagonal(), np.ones(5), atol=1e-4)
     assert similarity[0, 2] > 0.9 > 0.6 > similarity[0, 1], "documents 1 and 3 differ in one word"
+    assert pyarrow.parquet.read_table(tmp_path / "chunk-embeddings")["id"].to_pylist() == table["id"].to_pylist()
 
 
 CHECK_SHARDS = """

@@ -135,7 +135,6 @@ IN_FEW_TASKS = {
     "new rows": lambda: jr.from_arrow(NUMBERS).skip_existing(OTHERS, on="id"),
     "new records": lambda: jr.from_items(NUMBERS.to_pylist()).skip_existing(OTHERS, on="id"),
     "window": lambda: FIRST.with_columns(id=40 - jr.row_number().over(order_by="id", descending=True)),
-    "one split": lambda: jr.read("all", OneSplit()),
     "stored batches": lambda: FIRST.map_batches(lambda batch: batch).materialize(inline=True, mappers=1),
 }
 
@@ -147,6 +146,11 @@ def test_rows_are_spread_in_order_before_expensive_calls(name: str) -> None:
     assert ids == tuple(range(40))
     assert len(set(tasks)) == 10
     assert placed.take(9, inline=True, slots=1) == [(id, 0) for id in range(9)]
+
+
+def test_records_of_a_custom_format_stay_in_their_task() -> None:
+    placed = jr.read("all", OneSplit()).map(lambda _: jr.task().partition, retries=1)
+    assert set(placed.collect(inline=True, slots=1)) == {0}
 
 
 def test_large_document_is_spread_and_keeps_its_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

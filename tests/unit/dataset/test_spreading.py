@@ -2,9 +2,8 @@
 
 import json
 import math
-import tempfile
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from pathlib import Path
 
 import pyarrow as pa
@@ -13,13 +12,13 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.planning import branches, estimates, spreading
+from jobrunner.engine.graph.stages import graph_of
 from jobrunner.master.service.validation import STAGES_MAX
 
 TABLE = pa.table({"id": pa.array(range(200), pa.int16()), "parts": [[0] * 40] + [[]] * 199})
 SOURCES = {"table": jr.from_arrow(TABLE), "records": jr.from_items(TABLE.to_pylist())}
 IS_EARLY = jr.col("id") < 40
 RUN = {"inline": True, "slots": 1}
-MISSING = object()
 
 each_source = pytest.mark.parametrize("rows", SOURCES.values(), ids=SOURCES)
 
@@ -34,9 +33,9 @@ def task_sizes(rows) -> list[int]:
 
 UNBALANCING = {
     "filter": lambda rows: rows.filter(IS_EARLY),
-    "function": lambda rows: rows.filter(lambda row: row["id"] < 40),
+    "filter before a function": lambda rows: rows.filter(IS_EARLY).filter(bool),
     "explode": lambda rows: rows.explode("parts"),
-    "flat_map": lambda rows: rows.flat_map(lambda row: ({"id": id} for id in range(len(row["parts"])))),
+    "filter after a shuffle": lambda rows: rows.map(dict).sort(lambda row: row["id"]).filter(IS_EARLY),
     "join": lambda rows: rows.join(rows.select("id").filter(IS_EARLY), on="id", broadcast=True),
     "union": lambda rows: jr.Dataset.union(*(rows.filter(jr.col("id") // 5 == part) for part in range(8))),
 }
@@ -90,97 +89,58 @@ def test_load_may_sample_and_repartition_new_rows(tmp_path: Path) -> None:
     assert sorted(row["id"] for row in jr.open_output(tmp_path / "out")) == [0, 1]
 
 
-# --- records that cannot leave their task ----------------------------------------------------------------------------
+# --- rows from the user's code ----------------------------------------------------------------------------------------
 
 
-class Unloadable(Exception):
-    def __init__(self, first: int, second: int) -> None:
-        super().__init__(first + second)
+class Latest(jr.Aggregate):
+    def start(self, value):
+        return value
+
+    def merge(self, first, second):
+        return second
 
 
-def with_attachment(kind: str, id: int):
-    if kind == "temporary file":
-        with tempfile.NamedTemporaryFile() as file:
-            yield {"id": id, "attached": Path(file.name)}
-    elif kind == "scratch file":
-        path = Path(jr.task().scratch_directory, "page")
-        path.touch()
-        yield {"id": id, "attached": path}
-    else:
-        values = {"": None, "lock": threading.Lock(), "sentinel": MISSING, "unloadable": Unloadable(1, 2)}
-        yield {"id": id, "attached": values[kind]}
-
-
-def is_usable(row) -> bool:
-    attached = row["attached"]
-    return attached.exists() if isinstance(attached, Path) else type(attached) is not object or attached is MISSING
-
-
-def partly_local(kind: str) -> jr.Dataset:
-    return jr.from_items(range(12)).flat_map(lambda id: with_attachment(kind if id in (3, 10) else "", id))
-
-
-@pytest.mark.parametrize("kind", ["lock", "sentinel", "unloadable", "temporary file", "scratch file"])
-def test_record_that_cannot_move_is_processed_in_place(kind: str) -> None:
-    results = partly_local(kind).map(lambda row: (row["id"], is_usable(row)), retries=1).collect(**RUN, mappers=2)
-    assert results == [(id, True) for id in range(12)]
-
-
-class Label:
-    def __init__(self, name: object) -> None:
-        self.name = name
-
-
-SPAM = Label("spam")
-
-
-def test_constant_in_a_record_keeps_its_identity() -> None:
-    rows = jr.from_items([1]).flat_map(lambda _: [{"labels": [SPAM]}])
-    assert rows.map(lambda row: SPAM in row["labels"], retries=1).collect(**RUN, mappers=2) == [True]
-
-
-def test_instances_of_a_plain_class_are_spread() -> None:
-    labels = jr.from_items([2]).flat_map(lambda count: map(Label, range(count)))
-    assert labels.map(lambda _: jr.task().partition, retries=1).collect(**RUN, mappers=2) == [0, 1]
-
-
-def test_records_that_share_a_value_are_spread_as_copies() -> None:
-    """No rule can tell whether a function only reads the value, so the documentation promises only its content."""
-
-    def pages(count: int):
-        languages = ["en"]
-        return ({"page": page, "languages": languages} for page in range(count))
-
-    def with_german(row):
-        row["languages"].append("de")
-        return jr.task().partition, row["languages"]
-
-    results = jr.from_items([4]).flat_map(pages).map(with_german, retries=1).collect(**RUN, mappers=2)
-    assert results == [(task, ["en", "de"]) for task in (0, 0, 1, 1)]
-
-
-LATER_STEPS = {
-    "select": lambda rows: rows.select("id"),
-    "aggregate": lambda rows: rows.aggregate(total=jr.Sum("id")),
-    "sort": lambda rows: rows.sort("id", descending=True).select("id"),
-    "join": lambda rows: rows.join(SOURCES["table"], on="id", broadcast=True).select("id", "parts"),
-    "shuffled join": lambda rows: rows.join(SOURCES["records"], on="id", broadcast=False).select("parts"),
-    "batches": lambda rows: rows.select("id").map_batches(lambda batch: batch),
-    "another function": lambda rows: rows.map(lambda row: row["id"], retries=1),
+FROM_USER_CODE = {
+    "filter": lambda rows: rows.filter(bool),
+    "flat_map": lambda rows: rows.flat_map(lambda row: [row]),
+    "map": lambda rows: rows.map(dict),
+    "map_batches": lambda rows: rows.map_batches(lambda batch: batch, schema=TABLE.schema),
+    "apply": lambda rows: rows.with_columns(id=jr.apply(abs, "id", type="int64")),
+    "map_groups": lambda rows: rows.groupby("id").map_groups(lambda key, group: group),
+    "aggregate": lambda rows: rows.groupby("id").aggregate(parts=Latest("parts")),
+    "union": lambda rows: rows.map(dict).union(rows.map(dict)),
+    "files": lambda rows: jr.read_files(__file__),
 }
 
 
-@pytest.mark.parametrize("step", LATER_STEPS)
-def test_results_need_not_be_picklable_either(step: str) -> None:
-    plain, spread = (partly_local("lock").filter(is_usable, retries=retries) for retries in (0, 1))
-    assert LATER_STEPS[step](spread).collect(**RUN, mappers=2) == LATER_STEPS[step](plain).collect(**RUN, mappers=2)
+@each_source
+@pytest.mark.parametrize("step", FROM_USER_CODE)
+def test_rows_from_user_code_are_not_spread(rows: jr.Dataset, step: str) -> None:
+    plan = FROM_USER_CODE[step](rows).filter(IS_EARLY).explode("parts").map(with_task, retries=1)
+    assert "spread(" not in plan.explain()
+    calls = graph_of(plan.to_job("jsonl")).compiled().uneven_calls.values()
+    assert {call.partition(" at ")[0] for call in calls} == {"map(with_task)"}
 
 
-def test_unpicklable_rows_are_counted_and_written(tmp_path: Path) -> None:
-    rows = jr.from_items([1, 2]).flat_map(lambda id: [defaultdict(lambda: 0, id=id)]).filter(bool, retries=1)
-    assert rows.count(**RUN) == 2
-    rows.write_json(tmp_path / "out", **RUN)
-    assert list(jr.open_output(tmp_path / "out")) == [{"id": 1}, {"id": 2}]
+def test_expensive_function_runs_in_step_with_its_generator(tmp_path: Path) -> None:
+    def pages(document: str):
+        for page in (1, 2):
+            (tmp_path / "page").write_text(f"{document} {page}")
+            yield {"path": str(tmp_path / "page")}
+
+    texts = jr.from_items(["lease", "will"]).flat_map(pages).map(lambda row: Path(row["path"]).read_text(), retries=1)
+    assert texts.collect(**RUN) == ["lease 1", "lease 2", "will 1", "will 2"]
+
+
+def test_repartition_spreads_rows_from_user_code() -> None:
+    listed = jr.from_items([40]).flat_map(lambda count: ({"id": id} for id in range(count)))
+    placed = listed.repartition().map(with_task, retries=1)
+    assert task_sizes(placed.collect(**RUN, mappers=4)) == [10] * 4
+    assert not graph_of(placed.to_job("jsonl")).compiled().uneven_calls
+
+
+def with_lock(id: int) -> list[dict[str, object]]:
+    return [{"id": id, "lock": threading.Lock()}]
 
 
 # --- places in the input ---------------------------------------------------------------------------------------------
@@ -206,9 +166,9 @@ def test_spread_records_keep_their_file_and_line(schema: pa.Schema | None, tmp_p
         rows.map(refuse_seven, concurrency=2).collect(**RUN)
 
 
-def test_record_that_stays_in_its_task_keeps_its_line(tmp_path: Path) -> None:
+def test_repartitioned_record_keeps_its_line(tmp_path: Path) -> None:
     (tmp_path / "in").write_text("6\n7\n8\n")
-    rows = jr.read_text(tmp_path / "in").flat_map(lambda line: with_attachment("lock", int(line)))
+    rows = jr.read_text(tmp_path / "in").flat_map(lambda line: with_lock(int(line)))
     results = rows.map(with_task, retries=1).repartition(2).map(refuse_seven, on_error="keep")
     results.write_json(tmp_path / "out", mappers=2, **RUN)
     assert [bad["line"] for bad in jr.open_output(tmp_path / "out", name="bad_records")] == [2]
@@ -332,23 +292,10 @@ def test_rows_that_a_key_filter_leaves_are_spread(sales: jr.Dataset, tmp_path: P
 
 
 def test_join_takes_unpicklable_records_in_their_task(sales: jr.Dataset) -> None:
-    pairs = partly_local("lock").join(sales.select("item", "day"), on="id", right_on="item", broadcast=True)
-    assert "spread(after flat_map)" in pairs.explain()
+    rows = jr.from_items(range(12)).flat_map(with_lock)
+    pairs = rows.join(sales.select("item", "day"), on="id", right_on="item", broadcast=True)
+    assert "spread(" not in pairs.explain()
     assert pairs.select("id").collect(inline=True, slots=2) == [{"id": id} for id in range(10) for _ in range(20)]
-
-
-def test_function_before_a_spread_join_gets_no_copies(sales: jr.Dataset) -> None:
-    def next_item(shared: list[int]):
-        return {"item": shared.pop()}
-
-    pairs = (
-        jr.from_items([[3, 4]])
-        .flat_map(lambda items: [items, items])
-        .map(next_item)
-        .join(sales, on="item", broadcast=True)
-    )
-    assert "spread(after map)" in pairs.explain()
-    assert {row["item"] for row in pairs.collect(**RUN)} == {3, 4}
 
 
 def test_shuffled_join_of_a_large_input_fills_the_slots(sales: jr.Dataset, tmp_path: Path, monkeypatch) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.protocol.advice import Timeline, TimelineAttempt, TimelineLoss, advise
+from jobrunner.protocol.advice import Timeline, TimelineAttempt, TimelineLoss, UnevenStage, advise
 from jobrunner.protocol.status import FunctionSeconds, HeavyKey, JobSkew, JobStatus, ShownPartition, StageStatus
 from jobrunner.protocol.tally import PhaseTotals
 from jobrunner.protocol.values import TaskKind
@@ -137,3 +137,16 @@ def test_function_with_one_large_task_needs_no_more_slots() -> None:
     assert "more slots" in texts(job(reduces=replace(REDUCE, functions=functions), skew=skew(200)), REDUCING)
     assert "more slots" not in texts(job(reduces=replace(REDUCE, functions=functions), skew=skew(900)), REDUCING)
     assert "repartition()" in texts(job(replace(MAP, functions=functions)), Timeline(runs=MAPS + LONG))
+
+
+@pytest.mark.parametrize(
+    ("running_ms", "finished_ms", "idle_slots", "is_advised"),
+    [([6000], 1000, 1, True), ([6000, 6000], 0, 6, True), ([6000], 60_000, 7, False), ([6000] * 7, 0, 1, False),
+     ([900], 0, 7, False)],
+)  # fmt: skip
+def test_repartition_is_advised_if_few_tasks_have_most_work_beside_idle_slots(
+    running_ms: list[int], finished_ms: int, idle_slots: int, is_advised: bool
+) -> None:
+    stage = UnevenStage("map", "map(Model) at ocr.py:9", running_ms, idle_slots)
+    timeline = Timeline(busy_ms={"map": finished_ms + sum(running_ms)}, uneven_stages=[stage])
+    assert ("repartition()" in texts(job(), timeline)) == is_advised
