@@ -30,6 +30,7 @@ from jobrunner.master.config import check_new_group, check_same_rules
 from jobrunner.protocol.host import default_slots, is_loopback, ui_address
 from jobrunner.protocol.rpc.address import canonical_host, family_of, join_address, split_address
 from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.token_guard import read_token_file
 from jobrunner.protocol.values import ReservedSlot
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import MemberId
@@ -139,7 +140,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         try:
             check_writers(path, is_new=False)
             file = msgspec.json.decode((path / CLUSTER_FILE).read_bytes(), type=ClusterFile)
-            token = (path / TOKEN_FILE).read_text().strip()
+            token = read_token_file(path / TOKEN_FILE)
             seeds = []
             if (path / SEEDS_FILE).exists():
                 seeds = (path / SEEDS_FILE).read_text().split()

@@ -17,8 +17,10 @@ import typer
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, locate, open_client, resolve_id
 from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.host import is_loopback
+from jobrunner.protocol.rpc import http_client
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.tls import client_certificates
+from jobrunner.protocol.rpc.token_guard import cluster_owner
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, check_user, generation_key
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId
@@ -123,16 +125,13 @@ def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *,
 
     Raises ClusterUnavailable.
     """
-    import urllib.request  # Slow to import.
-
-    # A proxy would see the token.
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    payload = msgspec.json.encode(body)
     failure: object = ""
     for address in addresses:
-        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(body), headers)
         try:
-            with opener.open(request, timeout=timeout_s) as response:
+            with http_client.request(
+                address, "/tickets", token=token, certificates=None, timeout_s=timeout_s, json=payload
+            ) as response:
                 return address, json.loads(response.read())["ticket"]
         except OSError as error:
             failure = error
@@ -214,6 +213,7 @@ def create(
         user=name,
         generation=generation,
         expires_s=int(time.time()) + days * _DAY_S,
+        owner_uid=cluster_owner(located.token),
     )
     print(Signer(located.token).sign(grant))
 

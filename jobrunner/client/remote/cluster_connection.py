@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Generic, TypeVar
 import msgspec
 
 from jobrunner.protocol.rpc.channel import CALLS_MAX
+from jobrunner.protocol.rpc.token_guard import read_token_file
 from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.structs import LimitsSection, Settings
@@ -346,7 +347,7 @@ DEFAULT_DIR = Path(".jobrunner")  # The cluster directory that commands and clie
 def read_token(path: Path) -> str:
     """Return the token in a file. Raises SpecError if the file is empty or cannot be read."""
     try:
-        token = path.read_text("utf-8").strip()
+        token = read_token_file(path)
     except (OSError, UnicodeDecodeError) as error:
         raise SpecError(f"token file {path}: cannot be read: {getattr(error, 'strerror', None) or error}") from error
     if not token:

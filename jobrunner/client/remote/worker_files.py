@@ -1,6 +1,5 @@
 """Reading the files that workers serve over HTTP: the logs of attempts, and the code of failed jobs."""
 
-import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -9,7 +8,8 @@ from typing import BinaryIO
 import msgspec
 
 from jobrunner.protocol.client import AttemptInfo
-from jobrunner.protocol.rpc.tls import client_certificates, client_context
+from jobrunner.protocol.rpc import http_client
+from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.logs.capture import log_directory
 
@@ -27,18 +27,10 @@ class WorkerFiles(msgspec.Struct, frozen=True):
         """Request `path` from the worker at `address`, and return the body as a stream. Raises OSError."""
         if not address:
             raise OSError("no worker")
-        scheme = "http"
-        # A proxy would see the token.
-        handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
-        if certificates := client_certificates(self.settings.cluster):
-            scheme = "https"
-            handlers.append(urllib.request.HTTPSHandler(context=client_context(certificates)))
-        headers = {"Authorization": f"Bearer {self.token}"}
-        request = urllib.request.Request(f"{scheme}://{address}{path}", headers=headers)
+        certificates = client_certificates(self.settings.cluster)
         # The worker may have to ask a master in turn.
         timeout_s = 2 * self.settings.probe_timeout_s
-        response: BinaryIO = urllib.request.build_opener(*handlers).open(request, timeout=timeout_s)
-        return response
+        return http_client.request(address, path, token=self.token, certificates=certificates, timeout_s=timeout_s)
 
     def read(self, address: str, path: str) -> bytes:
         with self.open(address, path) as response:

@@ -29,6 +29,7 @@ from jobrunner.cluster.ray.nodes import (
     combined,
 )
 from jobrunner.protocol.host import is_loopback
+from jobrunner.protocol.rpc.token_guard import UntrustedPeer, check_local_user
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.extras import install_command
 from jobrunner.support.settings.structs import Settings
@@ -240,7 +241,8 @@ def last_error(output: str) -> str:
 def is_reachable(address: str, settings: Settings) -> bool:
     """Return True if the server at `address` speaks gRPC, like Ray's GCS. Raises SpecError for a bad address.
 
-    Ray's client would block indefinitely on a hung GCS or an unrelated server.
+    Ray's client would block indefinitely on a hung GCS or an unrelated server. The Ray of another local user
+    counts as unreachable: it would be given the cluster token, and may only have taken the port of a dead one.
     """
     host, _, port = address.rpartition(":")
     is_port = port.isdecimal() and 0 < int(port) < 65_536
@@ -250,9 +252,18 @@ def is_reachable(address: str, settings: Settings) -> bool:
         with socket.create_connection((host, int(port)), settings.probe_timeout_s) as connection:
             if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
                 return True
+
+            # A connection to one of this machine's own addresses comes from that address.
+            local, peer = connection.getsockname(), connection.getpeername()
+            if is_loopback(peer[0]) or peer[0] == local[0]:
+                check_local_user(os.geteuid(), local=local, peer=peer)
+
             connection.settimeout(settings.limits.call_timeout_ms / 1000)
             connection.sendall(_HTTP2_PREFACE)
             header = connection.recv(9, socket.MSG_WAITALL)
+    except UntrustedPeer as error:
+        logging.getLogger(__name__).warning("Ray at %s: %s", address, error)
+        return False
     except OSError:
         return False
 

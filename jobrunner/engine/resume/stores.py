@@ -300,7 +300,8 @@ class WorkerStore(WorkStore):
     def _request(self, method: str, path: str) -> Iterator[bytes]:
         import http.client  # Slow to import.
 
-        connection = BlockServerAddress(self._address, self._certificates).connect(timeout_s=_WORKER_TIMEOUT_S)
+        worker = BlockServerAddress(self._address, self._certificates)
+        connection = worker.connect(token=self._token, timeout_s=_WORKER_TIMEOUT_S)
         try:
             connection.request(method, ROUTE + path, headers={"Authorization": f"Bearer {self._token}"})
             response = connection.getresponse()

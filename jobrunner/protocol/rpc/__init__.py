@@ -9,8 +9,8 @@
 - `peers.PeerLinks` carries one-way messages between masters, over two connections per peer.
 - `transfer` streams large blobs to and from files.
 - `dialer` and `listener` open and accept connections; `wire`, `hosts`, `tls` and `address` support them.
-- `tokens` signs and verifies personal tokens.
-- `http` serves HTTP on the same port, for the workers' files and the web UI.
+- `tokens` signs and verifies personal tokens. `token_guard` decides who may be sent a token without TLS.
+- `http` serves HTTP on the same port, for the workers' files and the web UI. `http_client` is a blocking client.
 
 A frame is a msgpack array of envelopes (`channel.py`). An envelope's body is one msgpack value, which the handler
 decodes. Only HTTP needs aiohttp, whose import would take a quarter of the time of a small job, so it is loaded lazily.

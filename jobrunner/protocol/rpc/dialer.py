@@ -9,11 +9,11 @@ import socket as sockets
 import ssl
 from collections.abc import Awaitable, Callable, Iterator
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from jobrunner.protocol.rpc.address import ip_of, split_address
+from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.channel import (
     FRAME_BYTES_MAX,
     OPENING_BYTES_MAX,
@@ -29,6 +29,7 @@ from jobrunner.protocol.rpc.channel import (
 from jobrunner.protocol.rpc.connection import Connection, Peer, RejectingHandler
 from jobrunner.protocol.rpc.hosts import open_stream
 from jobrunner.protocol.rpc.tls import Certificates, client_certificates, client_context
+from jobrunner.protocol.rpc.token_guard import TLS_ADVICE, PeerOfOtherUser, UntrustedPeer, check_transport
 from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.backoff import Backoff
@@ -39,8 +40,6 @@ if TYPE_CHECKING:
     import aiohttp
 
 logger = logging.getLogger(__name__)
-
-_TLS_ADVICE = "put the cluster's ca.pem beside the file of your personal token, or set cluster.tls_ca"
 
 Decode = Callable[[bytes], msgspec.Struct]
 OnPush = Callable[[Connection, msgspec.Struct], None]
@@ -64,11 +63,32 @@ class ClusterSession:
 
             self._client = aiohttp.ClientSession(
                 headers={"Authorization": f"Bearer {self.cluster_token}"},
-                connector=aiohttp.TCPConnector(limit=0, ssl=self.context or True),
+                connector=self._new_connector(),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(total=None),
             )
         return self._client
+
+    def _new_connector(self) -> "aiohttp.TCPConnector":
+        import aiohttp
+
+        if self.context is not None:
+            return aiohttp.TCPConnector(limit=0, ssl=self.context)
+        token = self.cluster_token
+
+        class GuardedConnector(aiohttp.TCPConnector):
+            """Checks the connection of every request, including retries and redirects."""
+
+            async def connect(self, *args: Any, **options: Any) -> aiohttp.connector.Connection:
+                connection = await super().connect(*args, **options)
+                try:
+                    check_transport(token, connection.transport)
+                except OSError:
+                    connection.close()
+                    raise
+                return connection
+
+        return GuardedConnector(limit=0)
 
     def url(self, address: str, path: str) -> str:
         if self.context is None:
@@ -138,6 +158,11 @@ async def connect(
                 welcome = _checked_welcome(await wire.receive(FRAME_BYTES_MAX), hello, address)
     except TimeoutError:
         raise ClusterUnavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
+    except ClusterUnavailable as error:
+        # A user should get the remedy at once.
+        if role == "client" and error.fields.get("is_other_user"):
+            raise Denied(str(error), address=address) from None
+        raise
 
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push)
@@ -160,12 +185,11 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     hint = ""
     if session.context is None and claims_of(session.cluster_token):
         # It is a user's personal token.
-        hint = f"; if it uses TLS, {_TLS_ADVICE}"
+        hint = f"; if it uses TLS, {TLS_ADVICE}"
 
     with _closed_on_error(wire, address, hint=hint):
-        # The token would cross the network in plain text.
-        if session.context is None and _is_remote(writer):
-            raise Denied(f"{address} is not loopback, which needs TLS: {_TLS_ADVICE}", address=address)
+        if session.context is None:
+            check_transport(session.cluster_token, wire.transport)
 
         wire.send(msgspec.msgpack.encode(OpeningFrame(session.cluster_token, address, path)))
         answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
@@ -179,12 +203,6 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     return wire, answer
 
 
-def _is_remote(writer: asyncio.StreamWriter) -> bool:
-    peer = writer.get_extra_info("peername")  # None if the connection is already lost.
-    ip = ip_of(peer[0]) if peer else None
-    return ip is not None and not ip.is_loopback
-
-
 @contextlib.contextmanager
 def _closed_on_error(wire: Wire, address: str, *, hint: str = "") -> Iterator[None]:
     """Close the connection if the block raises, and convert connection errors to ClusterUnavailable."""
@@ -194,6 +212,11 @@ def _closed_on_error(wire: Wire, address: str, *, hint: str = "") -> Iterator[No
         wire.close()
         if isinstance(error, BadFrame | msgspec.DecodeError):
             raise ClusterUnavailable(f"{address} is neither a master nor a worker", address=address) from None
+        if isinstance(error, PeerOfOtherUser):
+            # To a daemon, this is a dead master. Denied would let any local user stop the workers.
+            raise ClusterUnavailable(f"{address}: {error}", address=address, is_other_user=True) from None
+        if isinstance(error, UntrustedPeer):
+            raise Denied(f"{address}: {error}", address=address) from None
         if isinstance(error, OSError):
             raise ClusterUnavailable(f"{address} closed the connection{hint}", address=address) from None
         raise
@@ -294,7 +317,7 @@ class Dialer:
                 connection = await self._dial()
             except JobrunnerError as error:
                 if self.failure is None or str(error) != str(self.failure):
-                    if isinstance(error, Denied):
+                    if isinstance(error, Denied) or error.fields.get("is_other_user"):
                         level = logging.WARNING
                     elif error.fields.get("is_unresolved"):
                         level = logging.INFO

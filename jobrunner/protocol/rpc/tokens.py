@@ -1,6 +1,6 @@
 """Personal tokens and cookies, which name a user and a role.
 
-    jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
+    jr_view_grafana_0_6947c1d0_3e8_5b1f…    kind, role, user, generation, expiry, the cluster's owner, signature
 
 The signing key is derived from the cluster token (the shared secret), so verifying a token needs no list of tokens.
 `jobrunner token revoke` writes a per-user key in the key-value store. That key's revision is the user's generation,
@@ -42,6 +42,7 @@ class Grant(msgspec.Struct, frozen=True):
     user: str
     generation: int
     expires_s: int  # Unix time.
+    owner_uid: int = 0  # The user who runs the cluster. Without TLS, clients send the token to that user's processes.
 
     def check_expiry(self, now_s: float) -> None:
         if self.expires_s <= now_s:
@@ -62,7 +63,7 @@ class Grant(msgspec.Struct, frozen=True):
 def claims_of(text: str) -> Grant | None:
     """Return what a token claims, without verifying it, or None for other text such as the cluster token."""
     try:
-        start, generation, expires, _ = text.rsplit("_", 3)
+        start, generation, expires, owner, _ = text.rsplit("_", 4)
         kind, role, user = start.split("_", 2)
         return Grant(
             kind=GrantKind(kind),
@@ -70,6 +71,7 @@ def claims_of(text: str) -> Grant | None:
             user=user,
             generation=int(generation, 16),
             expires_s=int(expires, 16),
+            owner_uid=int(owner, 16),
         )
     except (KeyError, ValueError):
         return None
@@ -80,7 +82,8 @@ class Signer:
         self._key = hmac.digest(cluster_token.encode(), b"jobrunner access", "sha256")
 
     def sign(self, grant: Grant) -> str:
-        text = f"{grant.kind}_{grant.role.name.lower()}_{grant.user}_{grant.generation:x}_{grant.expires_s:x}"
+        numbers = f"{grant.generation:x}_{grant.expires_s:x}_{grant.owner_uid:x}"
+        text = f"{grant.kind}_{grant.role.name.lower()}_{grant.user}_{numbers}"
         return f"{text}_{self._signature(text)}"
 
     def read(self, kind: GrantKind, text: str, now_s: float) -> Grant:

@@ -7,6 +7,7 @@ The fallback needs only POSIX and psutil. It is used on other systems, and on Li
     exit on parent death        prctl               a watchdog process that reads a pipe from the parent
     processes and their memory  /proc               psutil
     container limits            cgroups             none
+    the user of a TCP peer      sock_diag           unknown
 
 Apple's system libraries can crash in a child that was forked after their first use. The fallback therefore forks only
 processes that `start_process` started and that have run no user code, like multiprocessing's "forkserver" method.
@@ -24,6 +25,7 @@ import resource
 import signal
 import socket
 import stat
+import struct
 import subprocess
 import sys
 import time
@@ -31,7 +33,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from functools import cache, lru_cache, partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import SEED_VARIABLE, environment_with_hash_seed
@@ -68,6 +70,17 @@ _HEAP_LARGEST_BYTES = 32 << 20
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
 _CHILD_POLL_S = 0.01
+
+# See sock_diag(7). A request is a struct nlmsghdr and a struct inet_diag_req_v2, whose ports are big-endian.
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 1
+_DIAG_REQUEST = struct.Struct("=IHH8x BB6x 2s2s16s16s4xq")
+_DIAG_RESPONSE = struct.Struct("=4xH10x 64xII")  # The message's type, and the uid and inode in struct inet_diag_msg.
+_DIAG_NO_COOKIE = -1
+_NO_SOCK_DIAG = (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.EPERM, errno.EACCES)
+
+SocketAddress = tuple[Any, ...]  # As `getsockname` returns it: the IP address and the port come first.
 
 # The watchdog pipe, by owning pid, since each fork needs its own.
 _watchdogs: dict[int, int] = {}
@@ -704,3 +717,53 @@ def limit_unacknowledged(sock: socket.socket, timeout_ms: int) -> None:
     """Set the timeout for unacknowledged data on a TCP connection. A no-op in the fallback."""
     if LINUX:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+
+
+def peer_uid(*, local: SocketAddress, peer: SocketAddress) -> int | None:
+    """Return the user at the other end of a TCP connection within this machine, or None if the system cannot tell.
+
+    The cost does not depend on the number of sockets. Raises OSError, for example if the other end is gone.
+    """
+    if not LINUX:
+        return None
+
+    # A socket has no reliable uid until it is accepted, but until then only its listener can get it. Closing a
+    # listener resets such sockets. So with the lookups in this order, the listener cannot have been replaced.
+    listener = _find_socket(local=peer, peer=(local[0], 0))
+    other_end = _find_socket(local=peer, peer=local)
+    if other_end is not None and other_end.inode:
+        return other_end.uid
+    if other_end is not None and listener is not None:
+        return listener.uid
+
+    # Either the system does not report sockets, or the connection is lost and can carry nothing.
+    if _find_socket(local=local, peer=peer) is None:
+        return None
+    raise ConnectionResetError(errno.ECONNRESET, "no process of this machine has the other end of the connection")
+
+
+class _SocketOwner(NamedTuple):
+    uid: int
+    inode: int  # 0 if no process has the socket open.
+
+
+def _find_socket(*, local: SocketAddress, peer: SocketAddress) -> _SocketOwner | None:
+    """Look up the TCP socket that would receive a packet from `peer` to `local`: a connection, or else a listener."""
+    family = socket.AF_INET6 if ":" in local[0] else socket.AF_INET
+    header = _DIAG_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST
+    ports = local[1].to_bytes(2), peer[1].to_bytes(2)
+    hosts = socket.inet_pton(family, local[0]), socket.inet_pton(family, peer[0])
+    request = _DIAG_REQUEST.pack(*header, family, socket.IPPROTO_TCP, *ports, *hosts, _DIAG_NO_COOKIE)
+
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+            kernel.send(request)
+            response = kernel.recv(_DIAG_RESPONSE.size)
+    except OSError as error:
+        if error.errno in _NO_SOCK_DIAG:
+            return None
+        raise
+
+    # An error message repeats the request, so it is long enough too.
+    kind, uid, inode = _DIAG_RESPONSE.unpack(response)
+    return _SocketOwner(uid, inode) if kind == _SOCK_DIAG_BY_FAMILY else None

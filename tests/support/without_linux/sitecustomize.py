@@ -19,7 +19,7 @@ _MISSING = {
     errno: ["EREMOTEIO"],
     select: ["epoll"],
     # macOS has the first, but not for Unix sockets.
-    socket: ["SOCK_SEQPACKET", "TCP_USER_TIMEOUT", "SO_PEERCRED"],
+    socket: ["SOCK_SEQPACKET", "TCP_USER_TIMEOUT", "SO_PEERCRED", "AF_NETLINK"],
     time: ["CLOCK_BOOTTIME"],
 }  # fmt: skip
 _GLIBC = {"prctl", "mallopt", "malloc_trim"}

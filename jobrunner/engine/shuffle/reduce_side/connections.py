@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.protocol.rpc.tls import Certificates, client_context
+from jobrunner.protocol.rpc import http_client
+from jobrunner.protocol.rpc.tls import Certificates
 
 if TYPE_CHECKING:
     import http.client
@@ -19,24 +20,9 @@ class BlockServerAddress(msgspec.Struct, frozen=True):
     address: str
     certificates: Certificates | None
 
-    def connect(self, *, timeout_s: float) -> "http.client.HTTPConnection":
-        """Open a new connection. Raises OSError."""
-        # Slow to import, and needed only with more than one worker.
-        import http.client
-
-        host, _, port = self.address.rpartition(":")
-        host = host.strip("[]")
-        if self.certificates is None:
-            connection = http.client.HTTPConnection(host, int(port), timeout=timeout_s)
-        else:
-            context = client_context(self.certificates)
-            connection = http.client.HTTPSConnection(host, int(port), timeout=timeout_s, context=context)
-        try:
-            connection.connect()
-        except BaseException:
-            connection.close()
-            raise
-        return connection
+    def connect(self, *, token: str, timeout_s: float) -> "http.client.HTTPConnection":
+        """Open a new connection that may carry `token`. Raises OSError."""
+        return http_client.connect(self.address, token=token, certificates=self.certificates, timeout_s=timeout_s)
 
 
 class IdleConnections:

@@ -515,7 +515,8 @@ class _WorkerFetcher:
                 if self._is_abandoned:
                     raise
                 connection.close()
-        connection = self._peer.connect(timeout_s=_CONNECT_FRACTION * self._fetch.limits.fetch_timeout_ms / 1000)
+        timeout_s = _CONNECT_FRACTION * self._fetch.limits.fetch_timeout_ms / 1000
+        connection = self._peer.connect(token=self._fetch.cluster_token, timeout_s=timeout_s)
         return connection, self._post(connection, body, cleanup)
 
     def _post(

@@ -104,7 +104,7 @@ def test_certificate_has_name_for_host_name_verification(tmp_path: Path) -> None
 
 
 def test_token_does_not_leave_the_machine_without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asyncio.StreamWriter, "get_extra_info", lambda *_: ("192.0.2.1", 7100))
+    monkeypatch.setattr(asyncio.BaseTransport, "get_extra_info", lambda *_: ("192.0.2.1", 7100))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with pytest.raises(Denied, match=r"ca\.pem"):
             asyncio.run(dial(f"127.0.0.1:{listener.getsockname()[1]}", timeout_s=20))
@@ -117,6 +117,6 @@ def test_user_without_the_ca_is_told_where_it_belongs(tmp_path: Path) -> None:
     async def main() -> None:
         async with serving(Recorder(), settings=settings_with(make_certificates(tmp_path))) as server:
             with pytest.raises(ClusterUnavailable, match=r"ca\.pem"):
-                await fetch(ClusterSession("jr_view_ann_0_0_0"), server.address, "/none", bytes_max=9, timeout_s=60)
+                await fetch(ClusterSession("jr_view_a_0_0_0_0"), server.address, "/none", bytes_max=9, timeout_s=60)
 
     run(main)

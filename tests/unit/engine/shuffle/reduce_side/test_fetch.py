@@ -196,7 +196,7 @@ def test_oldest_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> 
 def test_reducers_visit_workers_in_different_orders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     visited = []
 
-    def refuse(peer: connections.BlockServerAddress, *, timeout_s: float) -> None:
+    def refuse(peer: connections.BlockServerAddress, *, token: str, timeout_s: float) -> None:
         visited.append(peer.address)
         raise ConnectionRefusedError
 
