@@ -179,7 +179,11 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     except (OSError, ValueError, OverflowError) as error:
         # The last two mean an invalid name or port.
         text = f"{address} cannot be reached: {_describe_error(error)}"
-        raise ClusterUnavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
+        is_unresolved = isinstance(error, sockets.gaierror)
+        is_tls_error = isinstance(error, ssl.SSLError)
+        raise ClusterUnavailable(
+            text, address=address, is_unresolved=is_unresolved, is_tls_error=is_tls_error
+        ) from None
 
     wire = Wire(reader, writer)
     hint = ""
@@ -317,7 +321,8 @@ class Dialer:
                 connection = await self._dial()
             except JobrunnerError as error:
                 if self.failure is None or str(error) != str(self.failure):
-                    if isinstance(error, Denied) or error.fields.get("is_other_user"):
+                    needs_operator = error.fields.get("is_other_user") or error.fields.get("is_tls_error")
+                    if isinstance(error, Denied) or needs_operator:
                         level = logging.WARNING
                     elif error.fields.get("is_unresolved"):
                         level = logging.INFO

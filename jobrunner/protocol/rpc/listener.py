@@ -13,7 +13,7 @@ import logging
 import resource
 import socket as sockets
 from collections.abc import Awaitable, Callable
-from ssl import SSLContext
+from ssl import SSLCertVerificationError, SSLContext
 from typing import cast
 
 import msgspec
@@ -202,8 +202,12 @@ class Listener:
         try:
             await self._loop.connect_accepted_socket(lambda: sniffer, sock, ssl=self._context, **limits)
         except OSError as error:
-            # This includes TLS errors. A port scan must not fill the log.
-            logger.debug("a connection was not accepted: %s", error)
+            if isinstance(error, SSLCertVerificationError):
+                # The peer sees only a closed connection.
+                self.warn(f"the certificate of a peer was rejected: {error.verify_message}")
+            else:
+                # A port scan must not fill the log.
+                logger.debug("a connection was not accepted: %s", error)
             self._drop(sniffer)
             sock.close()
             return

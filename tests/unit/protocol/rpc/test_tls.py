@@ -2,19 +2,33 @@
 
 import asyncio
 import socket
+from datetime import timedelta
 from pathlib import Path
 
 import msgspec
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import create_cluster_dir
-from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
+from jobrunner.protocol.rpc.dialer import ClusterSession, Dialer, fetch
 from jobrunner.protocol.rpc.tls import Certificates, certificates_of
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import ClusterUnavailable, Denied, SpecError
 from jobrunner.support.settings.structs import ClusterSection, Settings
-from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
+from tests.support.fakes.rpc import (
+    SETTINGS,
+    TOKEN,
+    EchoRequest,
+    EchoResponse,
+    Recorder,
+    dial,
+    outcome,
+    run,
+    serving,
+    until,
+)
 
 
 def settings_with(made: Certificates) -> Settings:
@@ -61,6 +75,42 @@ def test_foreign_or_missing_certificate_is_rejected(tmp_path: Path) -> None:
             assert isinstance(await outcome(dial(plain.address, settings=ours, timeout_s=2)), ClusterUnavailable)
 
     run(main)
+
+
+def expired_copy(made: Certificates) -> Certificates:
+    directory = Path(made.ca).parent
+    ca_key = serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
+    valid = x509.load_pem_x509_certificate(Path(made.cert).read_bytes())
+    end = valid.not_valid_before_utc
+    builder = x509.CertificateBuilder(
+        valid.issuer, valid.subject, valid.public_key(), 1, end - timedelta(days=1), end, list(valid.extensions)
+    )
+    path = directory / "expired.pem"
+    path.write_bytes(builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    return msgspec.structs.replace(made, cert=str(path))
+
+
+@pytest.mark.parametrize("side", ["server", "client"])
+def test_expired_certificate_is_logged_as_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, side: str
+) -> None:
+    made = make_certificates(tmp_path)
+    settings = {"server": settings_with(made), "client": settings_with(made), side: settings_with(expired_copy(made))}
+    caplog.set_level("WARNING")
+
+    async def main() -> None:
+        async with serving(Recorder(), settings=settings["server"]) as server:
+            dialer = Dialer(
+                lambda: dial(server.address, settings=settings["client"]),
+                on_up=print,
+                on_down=print,
+                on_failure=lambda: None,
+                backoff=Backoff(first_s=1.0, max_s=1.0),
+            )
+            await until(lambda: "certificate has expired" in caplog.text)
+            await dialer.stop()
+
+    run(main, loop="uvloop")
 
 
 def test_error_names_invalid_tls_file(tmp_path: Path) -> None:
