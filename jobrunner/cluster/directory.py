@@ -6,6 +6,7 @@ DIR/lock          held while DIR is modified    DIR/worker-N/        a worker's 
 DIR/seeds         on Ray: masters' addresses    DIR/master-N.old-M/  directories of replaced masters
 """
 
+import errno
 import fcntl
 import random
 import secrets
@@ -37,7 +38,7 @@ from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.files import write_atomically
+from jobrunner.support.system.files import RealFileSystem, write_atomically
 from jobrunner.support.system.ownership import other_writers
 from jobrunner.support.system.portability import process_alive, process_start_time
 
@@ -50,6 +51,7 @@ DEFAULT_NAME = ".jobrunner"
 _PORTS = range(20_000, 32_000)
 _RESERVE_TIMEOUT_S = 0.2
 _LOCK_POLL_S = 0.02
+_KEPT_ON_DISK = ("lost+found", "master-")  # Prefixes of the names on a master's own disk that are not its files.
 
 
 class Daemon(msgspec.Struct):
@@ -296,11 +298,29 @@ class ClusterDir(msgspec.Struct, frozen=True):
             final = self.path / f"master-{daemon.id}"
             if staged.is_dir():
                 set_aside(final)
-                staged.rename(final)
+                if final.exists():
+                    _move_to_own_disk(staged, final)
+                else:
+                    staged.rename(final)
+
+
+def _move_to_own_disk(staged: Path, directory: Path) -> None:
+    """Move a staged directory's files to another file system. Safe to repeat after a crash and `set_aside`."""
+    # The identity comes last, because no master starts without it.
+    for file in sorted(staged.iterdir(), key=lambda file: file.name == MEMBER_FILE):
+        write_atomically(str(directory / file.name), file.read_bytes())
+
+    # A staged directory that came back after a power failure would replace a log that is in use.
+    copied = staged.rename(f"{staged}.copied")
+    RealFileSystem().sync_dir(str(staged.parent))
+    shutil.rmtree(copied)
 
 
 def set_aside(directory: Path) -> Path | None:
-    """Rename a master's directory so that it cannot be restarted. Return the new path, or None if it was empty."""
+    """Rename a master's directory so that it cannot be restarted. Return the new path, or None if it was empty.
+
+    A mount point or a link stays in place, and its contents move into a subdirectory.
+    """
     if not directory.exists():
         return None
     with suppress(OSError):
@@ -308,11 +328,36 @@ def set_aside(directory: Path) -> Path | None:
         (directory / BOOTSTRAP_FILE).unlink()
         directory.rmdir()
         return None
+
+    if directory.is_symlink():
+        return _set_contents_aside(directory)
+    try:
+        return directory.rename(_unused_old_path(directory, parent=directory.parent))
+    except OSError as error:
+        # Unlike `is_mount`, this also detects a bind mount.
+        if error.errno != errno.EBUSY:
+            raise
+    return _set_contents_aside(directory)
+
+
+def _set_contents_aside(directory: Path) -> Path | None:
+    entries = [entry for entry in directory.iterdir() if not entry.name.startswith(_KEPT_ON_DISK)]
+    if not entries:
+        return None
+
+    old = _unused_old_path(directory, parent=directory)
+    old.mkdir(mode=0o700)
+    # The identity goes first, so that no master can start with a part of its log after a crash.
+    for entry in sorted(entries, key=lambda entry: entry.name != MEMBER_FILE):
+        entry.rename(old / entry.name)
+    return old
+
+
+def _unused_old_path(directory: Path, *, parent: Path) -> Path:
     number = 1
-    while (renamed := directory.with_name(f"{directory.name}.old-{number}")).exists():
+    while (path := parent / f"{directory.name}.old-{number}").exists():
         number += 1
-    directory.rename(renamed)
-    return renamed
+    return path
 
 
 def create_cluster_dir(

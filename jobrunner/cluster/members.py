@@ -156,6 +156,9 @@ async def _join(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Lo
     """Add a master as a learner, start its process if necessary, and promote it to voter."""
     await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
     if not daemon.alive and not await group.is_reachable(daemon.member):
+        if not daemon.founded and not cluster.has_member(daemon.id):
+            # An interrupted command may have left a part of the old log on the master's own disk.
+            set_aside(cluster.path / f"master-{daemon.id}")
         create_master_directory(cluster, daemon)
         start_daemons(cluster, [("master", daemon)])
     log(f"master {daemon.id} (member {daemon.member}) is catching up")

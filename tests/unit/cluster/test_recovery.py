@@ -3,13 +3,22 @@
 import json
 import os
 import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from jobrunner.cli.app import make_app
-from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
+from jobrunner.cluster.directory import (
+    CLUSTER_FILE,
+    ClusterDir,
+    assign_new_member_id,
+    create_cluster_dir,
+    prepare_joining,
+)
 from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.storage.store import LogStore, read_identity, replay
@@ -112,13 +121,52 @@ def test_new_masters_start_from_end_of_best_log(tmp_path: Path) -> None:
     assert sorted(path.name for path in after.path.glob("master-*.old-*")) == ["master-0.old-1", "master-1.old-1"]
 
 
+@pytest.fixture(params=["link", "mount"])
+def with_own_disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ClusterDir]:
+    """Provide a cluster whose master 1 has its log on a disk of its own."""
+    cluster = make(tmp_path / "c")
+    place = cluster.path / "master-1"
+    disk = place.rename(tmp_path / "disk")
+    (disk / "lost+found").mkdir()
+    if request.param == "link":
+        place.symlink_to(disk)
+        yield cluster
+        return
+
+    place.mkdir()
+    if sys.platform != "linux" or subprocess.run(["mount", "--bind", disk, place], check=False).returncode:
+        pytest.skip("needs root on Linux, to mount a directory")
+    yield cluster
+    subprocess.run(["umount", "--lazy", place], check=True)
+
+
+def test_replaced_and_recovered_master_stays_on_its_own_disk(with_own_disk: ClusterDir, tmp_path: Path) -> None:
+    cluster, disk = with_own_disk, tmp_path / "disk"
+    first_member = cluster.master(1).member
+    assign_new_member_id(cluster, cluster.master(1))
+    prepare_joining(cluster, 1)
+    assert read_identity(str(disk)).member == cluster.master(1).member != first_member
+
+    Recovery(cluster.path).make_new_group(NOW_MS)
+    assert read_identity(str(disk)).member == ClusterDir.read(cluster.path).master(1).member
+    assert keys_of(disk) == ["key0", "key1", "key2"]
+    assert read_identity(str(disk / "master-1.old-1")).member == first_member
+    assert (disk / "lost+found").is_dir() and not list(cluster.path.glob(".master-*"))
+
+
 @pytest.mark.long
-def test_interrupted_recovery_is_complete_or_repeatable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_own_disk", [False, True])
+def test_interrupted_recovery_is_complete_or_repeatable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_own_disk: bool
+) -> None:
     """A crash during recovery must not make the cluster unrecoverable."""
     origin = make(tmp_path / "origin").path
     for step in range(100):
         path = tmp_path / str(step)
         shutil.copytree(origin, path)
+        if has_own_disk:
+            disk = (path / "master-2").rename(tmp_path / f"disk-{step}")
+            (path / "master-2").symlink_to(disk)
         if not _killed_at(path, step, monkeypatch):
             assert step > 5
             return
