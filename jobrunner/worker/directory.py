@@ -158,6 +158,7 @@ def store_blob(directory: Directory, blob: Hash, data: bytes) -> str:
     if blob_hash(data) != blob:
         raise CorruptData(f"data from a master does not match the hash of blob {blob}")
     path = blob_file(directory, blob)
+    make_directories(os.path.dirname(path), levels=1)
     write_atomically(path, data, sync_file=False, sync_name=False)
     return path
 

@@ -206,6 +206,7 @@ class ArtifactCache:
 
     async def _fetch_large(self, blob: BlobId) -> str:
         path = blob_file(self._directory, blob.hash)
+        make_directories(os.path.dirname(path), levels=1)
         await self.download(blob, path)
         return path
 

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from jobrunner.engine.functions.context import Task
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
 from jobrunner.support.ids import AttemptId, JobId, StageName
 from jobrunner.support.system.files import make_directories
-from jobrunner.worker.directory import Directory, delete_leftovers, encode_outputs
+from jobrunner.worker.directory import Directory, delete_leftovers, encode_outputs, store_blob
 from jobrunner.worker.logs.capture import AttemptLog, log_directory
 from jobrunner.worker.logs.replay_files import keep_for_replay
 
@@ -26,6 +27,7 @@ def log_in(home: str) -> AttemptLog:
 
 WRITERS: dict[str, Callable[[str], object]] = {
     "start": lambda home: delete_leftovers(worker_of(home)),
+    "blob": lambda home: store_blob(worker_of(home), blob_hash(b"plan"), b"plan"),
     "answer": lambda home: encode_outputs(
         worker_of(home), ATTEMPT.job, "map", EncodedOutputs(data=bytes(OUTPUTS_BYTES_MAX))
     ),
@@ -41,6 +43,12 @@ def test_writers_do_not_recreate_cluster_directory(tmp_path: Path, name: str) ->
     with pytest.raises(FileNotFoundError):
         WRITERS[name](str(tmp_path / "cluster"))
     assert not list(tmp_path.iterdir())
+
+
+def test_blob_is_stored_after_its_empty_directory_was_removed(tmp_path: Path) -> None:
+    (tmp_path / "worker-0").mkdir()
+    path = store_blob(worker_of(str(tmp_path)), blob_hash(b"plan"), b"plan")
+    assert Path(path).read_bytes() == b"plan"
 
 
 def test_only_trailing_levels_are_created_and_are_private(tmp_path: Path) -> None:
