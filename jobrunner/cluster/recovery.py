@@ -383,5 +383,6 @@ def _check_clock(now_ms: int, saved_ms: int) -> None:
     if now_ms < saved_ms:
         raise SpecError(
             f"the clock of this machine is {(saved_ms - now_ms) / 1000:.0f} s behind the time of the saved state: "
-            "correct it, because new fencing tokens are derived from the time"
+            "correct it, because new fencing tokens are derived from the time. If it is right, and a master's clock "
+            "was once ahead, run `jobrunner masters backup FILE --offline`, and then `jobrunner masters restore FILE`"
         )

@@ -263,6 +263,16 @@ def test_restore_rejects_existing_cluster_and_lagging_clock(tmp_path: Path) -> N
     assert not (tmp_path / "n" / CLUSTER_FILE).exists()
 
 
+def test_log_from_a_clock_that_was_ahead_can_be_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = make(tmp_path / "c")
+    now_ms = NOW_MS - 365 * 86_400_000
+    monkeypatch.setattr("jobrunner.cluster.recovery.wall_ms", lambda: now_ms)
+    with pytest.raises(SpecError, match="backup FILE --offline"):
+        Recovery(cluster.path).make_new_group(now_ms)
+    restored = restore_cluster(Recovery(cluster.path).backup(), "b", tmp_path / "n", SETTINGS, workers=0, now_ms=now_ms)
+    assert keys_of(restored.path / "master-0") == ["key0", "key1", "key2"]
+
+
 def test_wiped_master_is_not_recreated_with_same_identity(tmp_path: Path) -> None:
     """It would vote with an empty log, so a majority could lose committed entries."""
     cluster = make(tmp_path / "c")
