@@ -173,6 +173,7 @@ class Scaler:
         self._starts: dict[PoolWorker, _WorkerStart] = {}
         self._stops: dict[ActorCall, tuple[Actor, float]] = {}  # Workers that delete their files, with a deadline.
         self._failures: dict[ResourceRequest, _StartFailure] = {}
+        self._moved_at: dict[ResourceRequest, float] = {}  # When a request last entered or left the caller's group.
         self._must_adopt = self._is_long_running
         self._view = ray_view()
         self._listed_at = self._changed_at = time.monotonic()
@@ -250,7 +251,7 @@ class Scaler:
                 self._listed_at = now
 
         for kind, _ in demand.tasks:
-            self._consider_group(kind.request)
+            self._consider_group(kind, now)
         of_other_tenants = [request for request in self._view.pending if request.owner != self._owner]
         for worker in self._pool.adjust(demand, msgspec.structs.replace(self._view, pending=of_other_tenants), now):
             # End its session, or the masters would report the worker as lost.
@@ -269,10 +270,25 @@ class Scaler:
             if not self._is_long_running and (reason := self._reason_to_give_up(kind)):
                 await _kill_jobs(masters, reason[:_REASON_CHARS_MAX])
 
-    def _consider_group(self, request: ResourceRequest) -> None:
-        """Move a request without slots into the caller's placement group, if that has room."""
+    def _consider_group(self, kind: SlotKind, now: float) -> None:
+        """Move a request without slots into the caller's placement group if that has room, or out if it gets none."""
         group = self._group
-        if group is None or request in self._pool.group_resources or self._pool.held_slots(request):
+        request = kind.request
+        if group is None or self._pool.held_slots(request):
+            return
+
+        # A reservation that is starting looks like one that waits. Each side gets time for that, or none might finish.
+        retry_wait_s = self._pool.limits.retry_wait_s
+        trial_s = retry_wait_s + self._settings.cluster.start_timeout_ms / 1000
+        since_move_s = now - self._moved_at.get(request, -math.inf)
+        if request in self._pool.group_resources:
+            patience_s = retry_wait_s if self._has_room_outside_group(request) else trial_s
+            if min(since_move_s, self._pool.waited_s(kind)) > patience_s:
+                del self._pool.group_resources[request]
+                self._request_again(request, now)
+            return
+
+        if since_move_s < trial_s:
             return
         if not group.captures_children and not self._is_taken_by_groups(request):
             return
@@ -283,7 +299,16 @@ class Scaler:
         fits_one_bundle = group.fits_beside_caller(resources)
         if fits_one_bundle and any(node.has_room_for(inside) for node in self._view.nodes.values()):
             self._pool.group_resources[request] = inside.resources
-            self._pool.pending = [other for other in self._pool.pending if other.request != request]
+            self._request_again(request, now)
+
+    def _has_room_outside_group(self, request: ResourceRequest) -> bool:
+        outside = RayBundle(self._pool.limits.resources(request), self._pool.bundle(request).selector)
+        return any(node.has_room_for(outside) for node in self._view.nodes.values())
+
+    def _request_again(self, request: ResourceRequest, now: float) -> None:
+        """Withdraw the pending reservations of a request that has entered or left the caller's group."""
+        self._pool.pending = [other for other in self._pool.pending if other.request != request]
+        self._moved_at[request] = now
 
     def _is_taken_by_groups(self, request: ResourceRequest) -> bool:
         """Return whether some nodes are large enough for a request, but placement groups leave no room on them."""

@@ -169,6 +169,38 @@ def job_uses_or_names_its_placement_group() -> None:
     assert "its placement group has no room for 1 cpu" in results[1], results
 
 
+def job_leaves_a_placement_group_that_has_filled_up() -> None:
+    def first_step(number: int) -> dict[str, int]:
+        note("calls", number)
+        wait_for(partial(exists, "requested"))
+        return {"number": number}
+
+    def second_step(row: dict[str, int]) -> dict[str, int]:
+        wait_for(partial(exists, "member"))
+        return row
+
+    def trial() -> list:
+        # The last step has the same request as the first, whose bundle the other member has taken by then.
+        rows = jr.from_items([1]).map(first_step).map(second_step, cpus=2).map(dict)
+        return run(rows, settings={"ray.retry_wait_ms": 5000, "ray.idle_ms": 1000})
+
+    def member() -> None:
+        note("member", 1)
+        time.sleep(600)
+
+    def start_in_bundle(function: Callable[[], object], index: int) -> "ray.ObjectRef":
+        strategy = ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(group, index, True)
+        return ray.remote(num_cpus=1, scheduling_strategy=strategy)(function).remote()
+
+    ray.init("local", num_cpus=4, **SMALL)
+    group = ray.util.placement_group([{"CPU": 1}] * 2)
+    job = start_in_bundle(trial, 0)
+    wait_for(partial(exists, "calls"))
+    start_in_bundle(member, 1)
+    note("requested", 1)
+    assert ray.get(job, timeout=240) == [{"number": 1}]
+
+
 def slow_start_does_not_kill_the_job() -> None:
     # Each worker process sleeps for longer than its first three timeouts.
     (HERE / "slow").mkdir()

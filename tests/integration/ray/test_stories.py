@@ -17,6 +17,7 @@ STORIES = [
     "retry_gets_another_node_with_its_label",
     "killed_actors_cost_no_finished_task",
     "job_uses_or_names_its_placement_group",
+    "job_leaves_a_placement_group_that_has_filled_up",
     "slow_start_does_not_kill_the_job",
 ]
 
