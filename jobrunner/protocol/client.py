@@ -314,6 +314,7 @@ class GetAttempts(Message, frozen=True):
     after: str = ""  # `next` of the previous page.
     stale: bool = False
     limit: Natural = 0  # Page size. Here and below, 0 means as many as fit in one response.
+    running_only: bool = False
 
 
 class AttemptList(Message, frozen=True):

@@ -5,7 +5,7 @@ scans a bounded number of tasks and returns a cursor for the next page.
 """
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -98,7 +98,7 @@ class _AttemptIterator:
             raise RequestRefused(
                 f"`after` must be the value of `next` from the previous page, not {self._request.after!r}"
             )
-        if not stage:
+        if not stage and not self._request.running_only:
             yield from self._unsuccessful(int(number or 0))
         if self._request.failed_only:
             return
@@ -126,7 +126,10 @@ class _AttemptIterator:
             yield "", list(self._attempts_of_task(stage, self._request.task.partition))
 
     def _attempts_of_stage(self, stage: StageRecord, first: int) -> Iterator[_AttemptGroup]:
-        for partition in range(first, len(stage.state)):
+        partitions: Iterable[int] = range(first, len(stage.state))
+        if self._request.running_only:
+            partitions = sorted(partition for partition in stage.running if partition >= first)
+        for partition in partitions:
             yield f"{stage.spec.name}/{partition + 1}", list(self._attempts_of_task(stage, partition))
 
     def _attempts_of_task(self, stage: StageRecord, partition: int) -> Iterator[AttemptInfo]:
@@ -136,7 +139,7 @@ class _AttemptIterator:
             began_ms = None if is_queued else running.at_ms
             yield _attempt_info(running, "running", self._state.sessions.live[running.session], began_ms=began_ms)
         winner = self._winning_attempt(stage, partition)
-        if winner is not None:
+        if winner is not None and not self._request.running_only:
             session = self._state.sessions.live.get(winner.session) or self._lost_sessions.get(winner.session)
             worker, offset_ms, ran_ms, _, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
             began_ms = self._job.submitted_ms + offset_ms

@@ -23,6 +23,12 @@ def slowly(line: str) -> Iterator[tuple[str, int]]:
     yield line, 1
 
 
+def stuck(line: str) -> Iterator[tuple[str, int]]:
+    """Like `slowly`, but only for the line "stuck"."""
+    if line == "stuck":
+        yield from slowly(line)
+
+
 def evil(line: str) -> Iterator[str]:
     print(EVIL, flush=True)
     yield EVIL
@@ -50,6 +56,7 @@ def nothing(line: str) -> Iterator[tuple[str, int]]:
 
 FAILS = Job(map=numbers, reduce=Sum())
 WAITS = Job(map=slowly, reduce=Sum())
+STUCK = Job(map=stuck, reduce=Sum())
 WORDS = Job(map=words, reduce=Sum())
 LOOKS_LIKE_MARKUP = Job(map=evil, reduce=Count(), name=EVIL)
 SLOW = Job(map=lookup, reduce=total)

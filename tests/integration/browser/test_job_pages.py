@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from jobrunner import Client
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import Visit
-from tests.integration.browser.jobs import EVIL, FAILS, LOOKS_LIKE_MARKUP, SLOW, WAITS, WORDS, write_input
+from tests.integration.browser.jobs import EVIL, FAILS, LOOKS_LIKE_MARKUP, SLOW, STUCK, WAITS, WORDS, write_input
 
 RECORD = "BAD row 501"
 
@@ -72,6 +73,44 @@ def test_job_page_updates_without_reload(cluster: LocalCluster, tmp_path: Path, 
     page.get_by_role("link", name="Jobs").click()
     expect(page.locator("tr", has_text="watched")).to_contain_text("committed")
     assert page.evaluate("window.first")
+
+
+def test_page_of_stuck_job_leads_to_the_slow_attempt(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    with Client.from_dir(cluster.directory, settings={"attempt.speculation_percent": 100}) as client:
+        handle = client.submit(
+            STUCK, input=write_input(tmp_path, "a", "b", "stuck"), output=tmp_path / "out", reducers=1,
+            params={"gate": str(tmp_path / "gate")},
+        )  # fmt: skip
+    page = visit().open(f"?job={handle.id}")
+    try:
+        slow = page.get_by_role("list", name="Slow tasks").get_by_role("listitem")
+        expect(slow).to_have_text([re.compile(r"Task map/2 is slow\..* A speculative attempt runs on worker")])
+        running = page.get_by_role("table", name="Running attempts")
+        expect(running.get_by_role("link")).to_have_text([re.compile("map/2/")] * 2)
+        page.get_by_text("As a table").click()
+        expect(page.locator("details tr", has_text="running")).to_have_count(2)
+
+        slow.get_by_role("link", name="Log of map/2/").click()
+        expect(page.locator("log-text pre").first).to_contain_text("waiting with stuck")
+        page.go_back()
+        expect(running).to_be_visible()
+    finally:
+        (tmp_path / "gate").touch()
+    expect(page.locator(".now")).to_contain_text("committed")
+    expect(slow.or_(running)).to_have_count(0)
+
+
+@pytest.mark.extended
+def test_run_again_resumes_as_the_command_line_advises(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    (tmp_path / "job.py").write_text("import jobrunner as jr\njob = jr.Job(map=lambda line: [int(line)])\n")
+    write_input(tmp_path, RECORD, name="it's -- in")
+    argv = [sys.executable, "-m", "jobrunner", "run", "job.py", "--output", "out", "--dir", cluster.directory]
+    argv += ["--", "it's -- in"]
+    printed = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False).stderr
+    (advised,) = re.findall(r"to resume it: (.*)", printed)
+    job = re.findall(r"jobrunner replay (j-[^/]+)", printed)[0]
+    page = visit().open(f"?job={job}")
+    expect(page.locator(".facts div", has_text="Run again").locator("code")).to_have_text(advised)
 
 
 @pytest.mark.extended

@@ -216,6 +216,7 @@ def _task(job: JobId, text: str) -> TaskId | None:
 class AttemptsQuery(JobPath, frozen=True):
     task: Annotated[str, msgspec.Meta(description="Only attempts of this task, such as map/17.")] = ""
     failed: Annotated[bool, msgspec.Meta(description="Only attempts that ended without a result.")] = False
+    running: Annotated[bool, msgspec.Meta(description="Only attempts that are running or queued on a worker.")] = False
     limit: Limit = 1000
     after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
 
@@ -228,7 +229,9 @@ async def list_attempts(source: ApiBackend, params: AttemptsQuery, caller: Calle
     dropped = 0
     while len(attempts) < params.limit:
         limit = min(_ROWS_PER_STEP, params.limit - len(attempts))
-        query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
+        query = GetAttempts(
+            params.id, task, params.failed, after, stale=not params.fresh, limit=limit, running_only=params.running
+        )
         page = await call_masters(source, query, AttemptList)
         attempts += map(attempt_view, page.attempts)
         after = page.next

@@ -151,6 +151,19 @@ const pairs = (rows) => html`<dl class="pairs">${rows.map(([name, value]) => htm
 // JSON.parse rounds larger numbers. `jobrunner status` shows them exactly.
 const counted = (value) => Number.isSafeInteger(value) ? count(value) : `about ${value.toExponential(6)}`;
 
+export function running({ job, running: attempts, allRunning }, now, put) {
+  if (!attempts?.length) return nothing;
+  const shown = allRunning ? attempts : attempts.slice(0, BARS_MAX);
+  return section("Running attempts", html`
+    <table class="rows" aria-label="Running attempts">
+      <thead><tr><th>Attempt</th><th>Worker</th><th class="number">Started</th><th class="number">Duration</th></tr></thead>
+      <tbody>${shown.map(({ attempt, worker_id: worker, began_at: began }) => html`
+        <tr data-row><td><a href=${href({ job: job.id, attempt: task(attempt) })}>${task(attempt)}</a></td><td>${worker}</td>
+          <td class="number">${clock(Date.parse(began))}</td><td class="number">${duration(Math.max(0, now - Date.parse(began)) / 1000)}</td></tr>`)}
+      </tbody></table>
+    ${showAllButton(attempts, shown, "attempt", () => put({ allRunning: true }))}`, `${count(attempts.length)}, longest first`);
+}
+
 export function unsuccessful({ job, attempts: all, dropped }) {
   const attempts = all?.filter((attempt) => attempt.state !== "preempted"); // Preemption is not a failure.
   if (!attempts?.length) return nothing;

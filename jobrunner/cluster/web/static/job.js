@@ -4,13 +4,14 @@ import { html, nothing } from "./lit-html/lit-html.js";
 import { get, post, Problem } from "./api.js";
 import { href } from "./address.js";
 import { bytes, count, duration, many, range } from "./format.js";
-import { advice, counters, earlier, functions, output, partitions, phases, sizes, history, timeline, traffic, unsuccessful } from "./details.js";
+import { advice, counters, earlier, functions, output, partitions, phases, running, sizes, history, timeline, traffic, unsuccessful } from "./details.js";
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
-import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, recordPlace, task, waiting, written } from "./words.js";
+import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, recordPlace, rerun, slowAttempts, task, waiting, written } from "./words.js";
 
 const TASKS_MAX = 65536; // The timeline of a larger job is loaded on demand.
+const SLOW_SHOWN_MAX = 3;
 const TASK_BYTES = 25; // Response size per task.
 const REDRAW_AFTER_PAGES = new Set([1, 8]); // Draw a large job's partial timeline after this many pages.
 const DETAILS_MS = 2000; // Minimum interval between reloads of a running job's details.
@@ -31,10 +32,11 @@ export async function load(route, put, data) {
   const fetchInto = (path, change) => get(path).then((page) => put(change(page)), ignoreMissing);
   const tasks = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
   const failed = fetchInto(`${path}/attempts?failed=true`, (page) => ({ attempts: page.attempts, dropped: page.dropped }));
+  const listed = Promise.all([failed, isLive ? loadRunning(path, put).catch(ignoreMissing) : put({ running: [] })]);
   const wanted = tasks <= TASKS_MAX || data.wanted;
-  const drawn = wanted ? loadTasks(route, put, data, job, failed) : null; // Users look at the timeline first.
+  const drawn = wanted ? loadTasks(route, put, data, job, listed) : null; // Users look at the timeline first.
   whenReady(() => {}); // Load uPlot while the requests are in flight.
-  await Promise.all([failed, drawn]);
+  await Promise.all([listed, drawn]);
   await Promise.all([
     fetchInto(`${path}/history`, (page) => ({ history: page.events, historyDropped: page.dropped })),
     data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (page) => ({ runs: page.jobs })),
@@ -50,13 +52,24 @@ function ignoreMissing(problem) {
   if (!(problem instanceof Problem) || problem.status !== 404) throw problem;
 }
 
+// Attempts that are only queued on a worker have not begun.
+async function loadRunning(path, put) {
+  const attempts = [];
+  for (let after = ""; after !== null; ) {
+    const page = await get(`${path}/attempts?running=true&after=${encodeURIComponent(after)}`);
+    attempts.push(...page.attempts.filter((attempt) => attempt.began_at));
+    after = page.next ?? null;
+  }
+  put({ running: attempts.sort((a, b) => Date.parse(a.began_at) - Date.parse(b.began_at)) });
+}
+
 // `data.show` redraws the tasks with the attempts known at that time.
-async function loadTasks(route, put, data, job, failed) {
+async function loadTasks(route, put, data, job, listed) {
   const submitted = Date.parse(job.submitted_at);
   const pages = [];
   const show = () => {
     const now = job.finished_at ? Date.parse(job.finished_at) : Date.now();
-    put({ tasks: collect(job.stages, pages, data.attempts ?? [], { submitted, now }) });
+    put({ tasks: collect(job.stages, pages, [...data.attempts ?? [], ...data.running ?? []], { submitted, now }) });
   };
   await Promise.all(job.stages.filter((stage) => stage.attempts.started).map(async (stage) => {
     for (let from = 0, tasks = 1; from < tasks; ) {
@@ -67,7 +80,7 @@ async function loadTasks(route, put, data, job, failed) {
       if (data.wanted && REDRAW_AFTER_PAGES.has(pages.length)) show(); // Draw progressively.
     }
   }));
-  await failed;
+  await listed;
   show();
   put({ show });
 }
@@ -81,19 +94,21 @@ export function view(data, route, { now, put, reload, role, user }) {
     ${heading(job, now, role === "operate" || (role === "submit" && user === job.user))}
     ${job.error ? failure(job, data) : nothing}
     ${flow(job, now)}
+    ${slow(data, now)}
     ${stages(job)}
     ${advice(data, route)}
     ${total > TASKS_MAX && !data.wanted ? html`<p><button type="button" @click=${load}>
       Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, route, put)}
+    ${running(data, now, put)}
     <div class="columns">${functions(data)}${sizes(data, route, put)}${partitions(data)}${phases(data)}${traffic(data)}${earlier(data)}${counters(data)}</div>
     ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 
 function heading(job, now, mayKill) {
   const took = (job.finished_at ? Date.parse(job.finished_at) : now) - Date.parse(job.submitted_at);
-  const running = job.stages.reduce((sum, stage) => sum + stage.running, 0);
+  const active = job.stages.reduce((sum, stage) => sum + stage.running, 0);
   const kill = async () => {
-    const reason = await confirm(`Kill ${job.name}? This stops ${many(running, "attempt")} and discards the job's output.`, "Kill the job");
+    const reason = await confirm(`Kill ${job.name}? This stops ${many(active, "attempt")} and discards the job's output.`, "Kill the job");
     if (reason !== null) await post(`jobs/${job.id}/kill`, { reason });
   };
   return html`
@@ -113,6 +128,7 @@ function failure(job, { attempts = [] }) {
   const failed = attempts.find((attempt) => attempt.attempt === error.attempt);
   const group = failed && byOutcome(attempts).find((group) => group.attempts.includes(failed));
   const code = origin(error.traceback);
+  const again = job.command && rerun(job.command);
   return html`
     <section class="failure" aria-labelledby="cause">
       <h2 id="cause">${error.message}</h2>
@@ -123,13 +139,20 @@ function failure(job, { attempts = [] }) {
           <span>${fileName(code.file)} line ${code.line}${code.name ? `, in ${code.name}` : ""}</span>`],
         ["Debug", error.attempt && html`${command(`jobrunner replay ${error.attempt} --pdb`)}
           <span>replays this attempt locally with the submitted code, and stops in the debugger at the failure</span>`],
-        ["Run again", job.command && html`${command(job.command)}
-          <span>after fixing the code or data. Run both commands in the directory that the job was submitted from</span>`],
+        ["Run again", again && html`${command(again.command)}
+          <span>after fixing the code or data. ${again.note} Run both commands in the directory that the job was submitted from</span>`],
         ["Attempts", group && html`<span>${attemptsOn(group.attempts)} failed with this error</span>`],
       ])}
       ${error.traceback ? html`<details><summary>Traceback</summary><pre>${error.traceback}</pre></details>` : nothing}
       ${error.attempt ? html`<p><a data-failure href=${href({ job: job.id, attempt: task(error.attempt) })}>Log of ${task(error.attempt)}</a></p>` : nothing}
     </section>`;
+}
+
+function slow({ job, running: attempts = [] }, now) {
+  const found = slowAttempts(job, attempts, now);
+  if (!found.length) return nothing;
+  return html`<ul class="advice" aria-label="Slow tasks">${found.slice(0, SLOW_SHOWN_MAX).map(({ attempt, finding, detail }) => html`
+    <li><strong>${finding}</strong> ${detail} <a href=${href({ job: job.id, attempt: task(attempt) })}>Log of ${task(attempt)}</a></li>`)}</ul>`;
 }
 
 const flow = (job, now) => facts([

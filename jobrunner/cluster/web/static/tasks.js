@@ -1,5 +1,7 @@
 // All attempts of a job as numeric columns, one row per attempt. Pure functions.
 
+import { taskOf } from "./words.js";
+
 export const OUTCOMES = ["done", "running", "failed", "lost"];
 const [DONE, RUNNING, FAILED, LOST] = OUTCOMES.keys();
 const KIB = 1024;
@@ -23,33 +25,38 @@ export function decode(response) {
   return { stage: response.stage, from: response.from, tasks: response.tasks, ...Object.fromEntries(columns) };
 }
 
-// Merge the winning and running attempts in `pages` (decoded columns) with the unsuccessful ones in `others` (REST views).
+// Merge the winning and running attempts in `pages` (decoded columns) with the unsuccessful and running ones in `others`
+// (REST views). The columns have only one attempt of each task, so they lack the speculative ones.
 // Times are milliseconds since the job was submitted. Running attempts end at `now`.
 export function collect(stages, pages, others, { submitted, now }) {
   const size = pages.reduce((sum, page) => sum + page.state.length, 0) + others.length;
   const all = {
-    count: 0, stages, stage: new Uint8Array(size), task: new Uint32Array(size), attempt: new Int16Array(size).fill(-1),
+    count: 0, stages, stage: new Uint16Array(size), task: new Uint32Array(size), attempt: new Int16Array(size).fill(-1),
     outcome: new Uint8Array(size), worker: new Uint16Array(size), began: new Float64Array(size), ended: new Float64Array(size),
     read: new Float64Array(size), written: new Float64Array(size),
   };
   const numbers = new Map(stages.map((stage, number) => [stage.name, number]));
-  for (const page of pages) addPage(all, page, numbers.get(page.stage), now - submitted);
+  const listed = new Set(others.filter((view) => view.state === "running").map((view) => taskOf(view.attempt)));
+  for (const page of pages) addPage(all, page, numbers.get(page.stage), now - submitted, listed);
   for (const view of others) {
     if (!view.began_at || view.state === "preempted") continue; // Some were only queued and never ran.
     const [stage, task, attempt] = view.attempt.split("/").slice(-3);
+    const isRunning = view.state === "running";
+    if (isRunning && !numbers.has(stage)) continue; // A step of the commit.
     const index = all.count++;
     all.stage[index] = numbers.get(stage) ?? 0;
     [all.task[index], all.attempt[index], all.worker[index]] = [Number(task), Number(attempt), view.worker_id ?? 0];
-    all.outcome[index] = LOST_ENDS.has(view.state) ? LOST : FAILED;
+    all.outcome[index] = isRunning ? RUNNING : LOST_ENDS.has(view.state) ? LOST : FAILED;
     all.began[index] = Date.parse(view.began_at) - submitted;
     all.ended[index] = view.ended_at ? Date.parse(view.ended_at) - submitted : all.began[index];
+    if (isRunning) all.ended[index] = Math.max(all.began[index], now - submitted);
   }
   return all;
 }
 
-function addPage(all, page, stage, now) {
+function addPage(all, page, stage, now, listed) {
   for (let row = 0; row < page.state.length; row += 1) {
-    if (!page.state[row]) continue;
+    if (!page.state[row] || (page.state[row] === 1 && listed.has(`${page.stage}/${page.from + row}`))) continue;
     const index = all.count++;
     all.stage[index] = stage;
     all.task[index] = page.from + row;

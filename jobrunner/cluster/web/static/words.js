@@ -4,6 +4,11 @@ import { bytes, duration, many } from "./format.js";
 
 export const LIVE = new Set(["queued", "running", "committing"]);
 
+// An attempt is slow after SLOW_FACTOR times its stage's median, like a straggler. The minimums avoid noise.
+const SLOW_FACTOR = 2;
+const SLOW_S_MIN = 10;
+const UNCOMPARED_S_MIN = 30; // For a stage without a finished task.
+
 // The innermost user frame of a traceback: {file, line, name, code}, or null.
 export function origin(traceback) {
   const frames = [...(traceback ?? "").matchAll(/^ *File "(.+)", line (\d+)(?:, in (.+))?\n(?: {4}(.+))?/gm)]
@@ -79,6 +84,38 @@ export const attemptsOn = (attempts) => {
 };
 
 export const task = (attempt) => attempt.split("/").slice(1).join("/");
+
+// The id of an attempt's task, such as "map/3".
+export const taskOf = (attempt) => attempt.split("/").slice(-3, -1).join("/");
+
+// The first attempt of each slow task: [{attempt, finding, detail}]. `running` is ordered by start time.
+export function slowAttempts(job, running, now) {
+  const medians = new Map(job.stages.map((stage) => [stage.name, stage.run_s?.p50]));
+  const byTask = new Map();
+  for (const view of running) byTask.set(taskOf(view.attempt), [...byTask.get(taskOf(view.attempt)) ?? [], view]);
+
+  return [...byTask].flatMap(([name, [first, speculative]]) => {
+    const ran = (now - Date.parse(first.began_at)) / 1000;
+    const median = medians.get(name.split("/")[0]);
+    const limit = median === undefined ? UNCOMPARED_S_MIN : Math.max(SLOW_S_MIN, SLOW_FACTOR * median);
+    if (!speculative && ran < limit) return [];
+    const usual = median === undefined ? "no task of its stage has finished" : `the median is under ${duration(median)}`;
+    const second = speculative ? ` A speculative attempt runs on worker ${speculative.worker_id}.` : "";
+    const finding = median === undefined && !speculative ? `Task ${name} is still running.` : `Task ${name} is slow.`;
+    return [{ attempt: first.attempt, finding, detail: `It has run for ${duration(ran)} on worker ${first.worker_id}; ${usual}.${second}` }];
+  });
+}
+
+// How to run a failed job again and reuse its finished tasks, as `add_resume_note` advises: {command, note}.
+export function rerun(command) {
+  if (/^jobrunner (streaming|mrjob) /.test(command)) return { command, note: "" }; // These have no --resume.
+  if (!command.startsWith("jobrunner ")) return { command, note: "Pass resume=True to reuse its finished tasks." };
+  if (command.endsWith("...")) return { command, note: "Add --resume to reuse its finished tasks." }; // It is truncated.
+  const words = command.match(/(?:'[^']*'|"'"|[^\s'])+/g); // As Python's shlex quotes them.
+  const end = words.includes("--") ? words.indexOf("--") : words.length;
+  const options = words.slice(0, end).filter((word) => word !== "--resume");
+  return { command: [...options, "--resume", ...words.slice(end)].join(" "), note: "It reuses finished tasks that are still valid." };
+}
 
 // Where a record starts. The offset is negative if the input format does not report offsets.
 export const recordPlace = (position) => (inFile(position) ? `${inFile(position)} of ${position.url}` : position.url);

@@ -77,6 +77,20 @@ def test_failed_attempt_keeps_input_record_and_times(cluster: FakeCluster) -> No
     assert (info.record, info.began_ms, info.ended_ms, info.worker_id) == ("BAD row 501", 2_500, 4_000, 0)
 
 
+def test_running_attempts_are_listed_page_by_page(cluster: FakeCluster) -> None:  # noqa: F811
+    start_job(cluster, workers=2, maps=4, reduces=1)
+    (session, failing), finishing, *_ = cluster.running("map")
+    cluster.propose(EndAttempts(session, [AttemptFailure(failing.attempt, failing.token, EndCause.EXCEPTION, "boom")]))
+    cluster.finish(*finishing)
+    everything = attempt_list(cluster.state, GetAttempts(JOB), bytes_max=100_000).attempts
+    running = [info for info in everything if info.state == "running"]
+    assert 2 <= len(running) <= len(everything) - 2
+
+    first = attempt_list(cluster.state, GetAttempts(JOB, limit=1, running_only=True), bytes_max=100_000)
+    rest = attempt_list(cluster.state, GetAttempts(JOB, after=first.next, running_only=True), bytes_max=100_000)
+    assert (first.attempts, rest.attempts) == (running[:1], running[1:])
+
+
 def test_job_totals_cover_sealed_partitions(cluster: FakeCluster) -> None:  # noqa: F811
     """The job list shows how much each job wrote without reading its output."""
     start_job(cluster, maps=2, reduces=3)
