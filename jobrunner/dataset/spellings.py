@@ -6,6 +6,10 @@ from jobrunner.support.expression_advice import WHOLE_GROUPS
 
 _AGGREGATE_EXAMPLE = 'aggregate(total=Sum("cents"), n=Count())'
 _PIVOT_EXAMPLE = 'aggregate(tea=Sum(when(col("kind") == "tea").then("cents"))), with one reducer for each new column'
+_UNPIVOT_EXAMPLE = (
+    'select("id", pair=jr.concat_list(*(jr.struct(name=jr.lit(name), value=jr.col(name)) for name in columns)))'
+    '.explode("pair").unnest("pair")'
+)
 _SHIFT_EXAMPLE = 'with_columns(previous=col("name").shift().over(key, order_by="time"))'
 
 DATASET_FIXES = {
@@ -41,7 +45,7 @@ DATASET_FIXES = {
     **dict.fromkeys(("cache", "checkpoint", "persist"), "materialize(), and go on with the dataset that it returns"),
     "coalesce": "repartition(count), or reducers=count in a write method for the number of files",
     **dict.fromkeys(("pivot", "pivot_table"), f"groupby(key).{_PIVOT_EXAMPLE}"),
-    **dict.fromkeys(("melt", "unpivot"), 'union() of one select(name=jr.lit("a"), value="a") for each column'),
+    **dict.fromkeys(("melt", "unpivot"), _UNPIVOT_EXAMPLE),
     **dict.fromkeys(("join_asof", "merge_asof"), f"union(), and then groupby(key).{WHOLE_GROUPS}"),
     **dict.fromkeys(("reset_index", "with_row_count", "zip_with_index"), "with_row_index()"),
     **dict.fromkeys(("reduce", "reduce_by_key"), f"{_AGGREGATE_EXAMPLE}, or groupby(key).map_groups(function)"),

@@ -162,3 +162,14 @@ def test_path_in_json_columns_is_refused(tmp_path) -> None:
 def test_cross_join_is_shown_as_it_was_written() -> None:
     pairs = jr.from_items([{"a": 1}]).join(jr.from_items([{"b": 2}]), how="cross")
     assert "join(how='cross')" in pairs.explain()
+
+
+def test_advice_for_melt_runs_in_one_stage() -> None:
+    wide = jr.from_arrow(pa.table({"id": [1], "a": [2], "b": [3]}))
+    with pytest.raises(AttributeError) as raised:
+        wide.melt  # noqa: B018
+
+    advice = str(raised.value).partition("; use ")[2]
+    long = eval(f"wide.{advice}", {"wide": wide, "jr": jr, "columns": ["a", "b"]})
+    assert long.collect() == [{"id": 1, "name": "a", "value": 2}, {"id": 1, "name": "b", "value": 3}]
+    assert "\n2-" not in long.explain()
