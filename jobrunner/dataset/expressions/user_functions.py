@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Never
 
 from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format, parse_type
 from jobrunner.dataset.expressions.tree import Expression, FunctionCall, column_or_value
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+_OPTIONS_OF_MAP = frozenset(
+    {"on_error", "retries", "retry_delay", "timeout", "concurrency", "rate_limit", "cpus", "memory", "gpus"}
+)
 
 
 def apply(
@@ -22,6 +27,7 @@ def apply(
     *columns: Expression | str,
     type: pa.DataType | str | None = None,
     batch_format: BatchFormat | None = None,
+    **unsupported: Never,
 ) -> Expression:
     """Call a Python function for each row, or for whole columns.
 
@@ -32,11 +38,16 @@ def apply(
         type: The pyarrow type of the results, or its alias. It is required. A result that does not fit fails the job.
         batch_format: With "polars" or "pandas", `fn` gets a series for each column, and returns one of the same length.
             With "arrow" or "numpy", those are arrays. A call has any part of the rows, so `fn` must not combine rows.
+        **unsupported: Refused. For `on_error`, `retries`, resources and the like, pass the function to `Dataset.map`.
 
     Examples:
         >>> jr.from_items([{"n": 255}]).select(x=jr.apply(hex, "n", type="string")).collect()
         [{'x': '0xff'}]
     """
+    for name in unsupported:
+        if name in _OPTIONS_OF_MAP:
+            raise SpecError(f"apply() has no {name}=; pass a function of the whole row to map(function, {name}=...)")
+        raise TypeError(f"apply: unknown option {name!r}{nearest(name, ['type', 'batch_format'])}")
     if not callable(fn):
         raise SpecError(f"apply() takes a function, followed by its columns, not {fn!r:.200}")
     if is_async(fn):

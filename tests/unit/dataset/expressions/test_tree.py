@@ -164,6 +164,13 @@ def test_fingerprint_covers_function_and_constants() -> None:
     assert fingerprint(lambda a: 1, 1) == prints[0]
 
 
+def test_apply_points_to_map_for_its_options() -> None:
+    with pytest.raises(jr.SpecError, match=r"map\(function, on_error="):
+        jr.apply(int, "a", type="int64", on_error="skip")
+    with pytest.raises(TypeError, match="did you mean type"):
+        jr.apply(int, "a", typ="int64")
+
+
 def test_function_from_loop_is_refused() -> None:
     expressions = [jr.apply(lambda a: a + step, "a", type="int64") for step in range(2)]  # noqa: B023
     with pytest.raises(jr.SpecError, match="defined in a loop"):
