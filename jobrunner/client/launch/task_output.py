@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 LINES_MAX = 200  # For each job.
 _LINE_BYTES_MAX = 2_000  # A longer line counts as several.
 _POLL_S = 0.25
+_ON_RAY = "on Ray, what tasks print is not shown here, but in the web UI, and in the directory that a failed run keeps"
 
 # Jupyter sets FORCE_COLOR, so libraries color their output even in a file.
 _COLOR_CODE = re.compile(r"\x1b\[[0-9;]*m")
@@ -81,7 +82,15 @@ class TaskOutput:
 
 @contextlib.contextmanager
 def showing_task_output(cluster: "EmbeddedCluster", job: JobId) -> Iterator[None]:
-    """Show the output of a job's tasks while the block runs, and the remainder when it ends."""
+    """Show the output of a job's tasks while the block runs, and the remainder when it ends.
+
+    On Ray, the output is on other nodes, so this only says where to find it.
+    """
+    if cluster.ray_workers is not None:
+        print(_ON_RAY, file=sys.stderr)
+        yield
+        return
+
     directory = Path(job_log_directory(str(cluster.directory), job))
     advice = (
         f"to see all, run with {option('inline', value=True)}, or while the job runs, use the {cluster.web_ui_line()}"

@@ -92,6 +92,7 @@ def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, first_ray: 
     wait_until(lambda: not _started_with(f"TMPDIR={first_ray}"), what="its children to exit")
     assert json.loads(found.stdout)["state"] == "committed"
     assert "web UI: http://127.0.0.1:" in found.stderr and "warning" not in found.stderr
+    assert found.stderr.count("what tasks print") == 1
     assert read_counts(tmp_path / "out") == text.counts
     check_no_temporary_files(tmp_path / "out")
     assert not list(nodes.glob("*"))
