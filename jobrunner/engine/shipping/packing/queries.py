@@ -1,7 +1,7 @@
 """Finds the globals that a query refers to, so that they are sent to workers.
 
 The bytecode of a function does not mention `LIMIT` in pandas' `frame.query("delay > @LIMIT")`, or `rates` in DuckDB's
-`sql("from batch, rates")`. The text of such queries is therefore searched for names.
+`sql("from batch, rates")` or `table("rates")`. The text of such queries is therefore searched for names.
 
 A query is *computed* if it is neither a literal nor a global string. Its text may come from a parameter or a file, so
 all data of the module is sent for `query` and `eval`, and all of its tables for SQL.
@@ -10,7 +10,8 @@ all data of the module is sent for `query` and `eval`, and all of its tables for
 import ast
 import linecache
 import re
-from collections.abc import Iterator, Mapping, Set
+import sys
+from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import lru_cache
 from types import FunctionType, ModuleType
 
@@ -19,7 +20,8 @@ from jobrunner.engine.shipping.packing.local_modules import is_local_module
 from jobrunner.support.bytecode import assigned_globals, global_names, nested_code
 
 _READS_VARIABLES = frozenset({"query", "eval"})
-QUERY_METHODS = _READS_VARIABLES | {"sql", "execute", "executemany", "from_query"}
+_OPENS_TABLE = frozenset({"table", "view"})
+QUERY_METHODS = _READS_VARIABLES | _OPENS_TABLE | {"sql", "execute", "executemany", "from_query"}
 
 _VARIABLE_IN_TEXT = re.compile(r"@(?<!\w@)(\w+)")
 _ATTRIBUTES_IN_TEXT = re.compile(r"@(?<!\w@)\w+\.([\w.]+)")
@@ -29,18 +31,20 @@ _DATA_PACKAGES = _TABLE_PACKAGES | {"argparse", "datetime", "decimal", "re", "ty
 _DATA_TYPES = (type(None), int, float, complex, str, bytes, list, tuple, set, frozenset, dict, range)
 
 
-def named_in(text: str, namespace: Mapping[str, object]) -> set[str]:
-    """Return the globals that `text` may name."""
+def named_in(strings: Sequence[str], namespace: Mapping[str, object]) -> set[str]:
+    """Return the globals that the strings may name."""
+    text = " ".join(strings)
     names = namespace.keys() & _VARIABLE_IN_TEXT.findall(text)
 
     # Ordinary prose has the word "from" too, so only tables count there.
     if tables := {name for name, value in namespace.items() if _is_table(value)}:
-        names |= tables.intersection(_TABLE_IN_TEXT.findall(text))
+        names |= tables.intersection([*strings, *_TABLE_IN_TEXT.findall(text)])
     return names
 
 
-def attributes_in(text: str) -> list[str]:
-    """Return the attributes that `text` reads from variables."""
+def attributes_in(strings: Sequence[str]) -> list[str]:
+    """Return the attributes that the strings read from variables."""
+    text = " ".join(strings)
     return sorted({name for path in _ATTRIBUTES_IN_TEXT.findall(text) for name in path.split(".")})
 
 
@@ -81,9 +85,19 @@ def _methods_with_computed_text(function: FunctionType, source: str) -> set[str]
                 is_computed = name not in constants
             case _:
                 is_computed = bool(call.args or call.keywords)
+        if method in _OPENS_TABLE and not _may_call_duckdb(call, function.__globals__, source):
+            continue
         if is_computed and call.lineno in lines:
             methods.add(method)
     return methods
+
+
+def _may_call_duckdb(call: ast.Call, namespace: Mapping[str, object], source: str) -> bool:
+    """Return False for a namesake of DuckDB's methods, such as `pyarrow.table` or the `view` of a tensor."""
+    match call.func:
+        case ast.Attribute(value=ast.Name(id=name)) if isinstance(owner := namespace.get(name), ModuleType):
+            return owner.__name__ == "duckdb"
+    return "duckdb" in sys.modules or "duckdb" in source
 
 
 @lru_cache(maxsize=8)

@@ -251,16 +251,16 @@ class CapturedGlobals(Fingerprinter):
         if not self._query_modules:
             return
 
-        text = self._reachable_text()
+        strings = self._reachable_strings()
         for module in self._query_modules:
-            self._add_globals(module, sorted(queries.named_in(text, vars(sys.modules[module]))))
+            self._add_globals(module, sorted(queries.named_in(strings, vars(sys.modules[module]))))
 
         # As in "delay > @config.LIMIT".
-        attributes = queries.attributes_in(text)
+        attributes = queries.attributes_in(strings)
         for module in list(self._module_values):
             self._add_globals(module, attributes)
 
-    def _reachable_text(self) -> str:
+    def _reachable_strings(self) -> list[str]:
         strings = self._strings = []
         for value in [self.roots, *self.values()]:
             self.fingerprint(value)
@@ -272,7 +272,7 @@ class CapturedGlobals(Fingerprinter):
         for items in self.lookups:
             if isinstance(items, set | frozenset):
                 strings += [item for item in items if type(item) is str]
-        return " ".join(strings)
+        return strings
 
     def _add_module_attributes(self) -> None:
         for name, module in list(self._module_values.items()):

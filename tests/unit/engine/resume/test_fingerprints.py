@@ -362,6 +362,8 @@ def write_job(project: Project, *, top: str, value: str) -> None:  # noqa: F811
         ("RULE = 'delay > @LIMIT'", "rows.query(RULE)"),
         ("import numpy; rates = numpy.array([LIMIT])", "rows.sql('from rows, rates')"),
         ("import numpy; rates = numpy.array([LIMIT])", "rows.sql(f'from {rows.name}')"),
+        ("import numpy; rates = numpy.array([LIMIT])", "rows.table('rates')"),
+        ("import duckdb, numpy; rates = numpy.array([LIMIT])", "duckdb.connect().table(rows.name)"),
         ("import flow as config", "rows.query('delay > @config.LIMIT'), rows.url.query, rows.model.eval()"),
         ("import numpy; rates = numpy.array([LIMIT]); SQL = 'select * from rates'", "rows.sql(SQL)"),
     ],
@@ -369,6 +371,11 @@ def write_job(project: Project, *, top: str, value: str) -> None:  # noqa: F811
 def test_global_in_the_text_of_a_query_is_reached(project: Project, top: str, value: str) -> None:  # noqa: F811
     write_job(project, top=f"LIMIT = 15; other = 70\n{top}", value=f"{value}, 'from other, me@other'")
     assert changed_by(project, "15", "16")
+    assert not changed_by(project, "70", "71")
+
+
+def test_table_of_pyarrow_is_no_query(project: Project) -> None:  # noqa: F811
+    write_job(project, top="import duckdb, numpy, pyarrow; other = numpy.array([70])", value="pyarrow.table(rows)")
     assert not changed_by(project, "70", "71")
 
 
