@@ -30,7 +30,7 @@ from jobrunner.dataset.lineage import (
 )
 from jobrunner.engine.functions.traits import is_async, is_expensive
 from jobrunner.engine.functions.user_function import short_name
-from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.engine.shipping.loop_variables import Bindings, note_variables
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.imports import pa
 
@@ -410,12 +410,24 @@ SOME_ROWS = RowCount(may_drop=True, may_multiply=False)
 ANY_ROWS = RowCount(may_drop=True, may_multiply=True)
 SPLIT_ROWS = RowCount(may_drop=True, may_multiply=True, splits_rows=True)
 
+_UNSET_BINDINGS = Bindings()
 
-class Node(msgspec.Struct, frozen=True, eq=False, dict=True):
+
+class _WithBindings(msgspec.Struct, frozen=True, eq=False, kw_only=True):
+    """The part of a node that its constructor fills in, and that its copies share."""
+
+    bindings: Bindings = _UNSET_BINDINGS
+
+
+class Node(_WithBindings, frozen=True, eq=False, dict=True):
     """An operation. Its four abstract members are all that an analysis of the plan knows about it."""
 
     call: CallSite
     inputs: tuple["Node", ...]
+
+    def __post_init__(self) -> None:
+        if self.bindings is _UNSET_BINDINGS:
+            msgspec.structs.force_setattr(self, "bindings", Bindings(self.functions))
 
     @property
     @abstractmethod

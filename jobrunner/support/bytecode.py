@@ -50,6 +50,12 @@ def assigned_globals(code: CodeType) -> set[str]:
     return _operands(code, "STORE_GLOBAL")
 
 
+def assigned_variables(code: CodeType) -> set[str]:
+    """Return the globals, and the variables of enclosing functions, that the code assigns."""
+    cells = _operands(code, "STORE_DEREF").intersection(code.co_freevars)
+    return cells | _operands(code, "STORE_GLOBAL")
+
+
 def passed_globals(code: CodeType) -> Iterator[str]:
     """Yield the globals that the code uses directly, as in `f(module)`, and not just as in `module.name`."""
     for load, following in _neighbors(code):

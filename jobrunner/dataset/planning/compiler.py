@@ -46,7 +46,7 @@ from jobrunner.dataset.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.loop_variables import check_loop_variables
+from jobrunner.engine.shipping.loop_variables import check_loop_variables, check_steps
 from jobrunner.protocol.values import FIELDS_OUTPUT
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -89,6 +89,7 @@ def compile_plan(
     `parts` is the number of output files, if the user has chosen one. `counts_rows` adds a counter for `min_rows`.
     With `table_columns`, the output is a table with these columns, which takes further ones from the rows.
     """
+    check_steps(node.bindings for node in topological(plan.root))
     compiler = Compiler(
         msgspec.structs.replace(plan, needs_result=sink != "count", needs_fields=sink == "encoded"),
         is_ordered=is_ordered or is_collected,

@@ -2,5 +2,5 @@
 
     functions ──► packing/ ──► bundle.py: one blob, which only workers open ──► loading/ ──► functions
 
-Workers never import `packing`. `loop_variables` detects closures that refer to a loop variable.
+Workers never import `packing`. `loop_variables` detects functions that would see a later round's value.
 """

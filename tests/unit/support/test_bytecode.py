@@ -33,6 +33,11 @@ def test_changes_outer_variables() -> None:
     assert not bytecode.changes_outer_variables(code_of("own = A + outer; return lambda: own"))
 
 
+def test_assigned_variables() -> None:
+    code = code_of("global A; nonlocal outer; A = outer = own = B; return lambda: own")
+    assert bytecode.assigned_variables(code) == {"A", "outer"}
+
+
 def test_changes_attributes() -> None:
     for body in ("row.a = self", "self.a.b = 1", "A.b += 1", "del self.a"):
         assert bytecode.changes_attributes(code_of(body), ignores_self=True), body

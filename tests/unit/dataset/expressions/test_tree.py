@@ -173,7 +173,7 @@ def test_apply_points_to_map_for_its_options() -> None:
 
 def test_function_from_loop_is_refused() -> None:
     expressions = [jr.apply(lambda a: a + step, "a", type="int64") for step in range(2)]  # noqa: B023
-    with pytest.raises(jr.SpecError, match="defined in a loop"):
+    with pytest.raises(jr.SpecError, match="step=step"):
         check_loop_variables(functions_in(expressions[0]))
 
 
