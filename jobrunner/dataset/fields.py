@@ -21,7 +21,7 @@ from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import blame_record
 from jobrunner.support.error_text import NO_SUCH_FIELD
-from jobrunner.support.errors import NonRetryableError, TaskError
+from jobrunner.support.errors import NonRetryableError
 
 # Maps each field name to whether it certainly belongs to the dataset. A field is uncertain if it occurred only in
 # function results that were then filtered out, since these are often error records. A join uses the uncertain fields of
@@ -98,11 +98,6 @@ class FieldReader:
 def missing_field_key(method: str, *path: str) -> str:
     """Return the key of the provisional error that no record has a field which the call `method` reads."""
     return repr(("field", method, *map(str.__str__, path)))
-
-
-def is_missing_field(error: TaskError) -> bool:
-    """Return whether a job failed because a field was in none of the records that it read."""
-    return NO_SUCH_FIELD in error.message
 
 
 class FieldStep(msgspec.Struct, frozen=True, kw_only=True):

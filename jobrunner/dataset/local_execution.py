@@ -85,11 +85,6 @@ def is_quick_to_display(plan: ResolvedPlan) -> bool:
     return not looks_large(schemaless, bytes_max=_DISPLAY_BYTES_MAX - typed_bytes)
 
 
-def is_cut_short(plan: ResolvedPlan) -> bool:
-    """Return whether a small limit may stop reading a source before its end."""
-    return len(_whole_reads(plan)) < len(reads_of(plan.root))
-
-
 def _whole_reads(plan: ResolvedPlan) -> list[ReadNode]:
     needs = trace_back(plan.root, _ALL_ROWS, _rows_needed)
     return [node for node in reads_of(plan.root) if needs[node]]

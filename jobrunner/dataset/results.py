@@ -40,10 +40,8 @@ from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
-from jobrunner.dataset.fields import is_missing_field
 from jobrunner.dataset.local_execution import (
     SMALL_BYTES_MAX,
-    is_cut_short,
     is_quick_to_display,
     looks_large,
     needs_cluster,
@@ -106,10 +104,6 @@ _UNSHARED_DIRECTORY_MESSAGE = (
     "output: collect(), materialize() and the like put their result in a temporary directory, which the workers' hosts "
     "cannot see; set the cluster's output.temporary_url to storage that they share with this machine, or name a new "
     'directory there, as in output="s3://bucket/tmp/1"'
-)
-_LATE_FIELD_NOTE = (
-    "only the first rows were needed, so the rest of the input may not have been read; if the field occurs later, "
-    "name it in the source's columns= or schema="
 )
 
 
@@ -332,8 +326,6 @@ class Runs:
             except TaskError as error:
                 if error.fields.get("is_output_denied") and not options.get("output"):
                     raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
-                if is_missing_field(error) and is_cut_short(compiled.optimized):
-                    error.add_note(_LATE_FIELD_NOTE)
                 raise
             self._remember(compiled, result)
             yield result
@@ -609,7 +601,7 @@ def _preview_html(node: LimitNode) -> str:
     # The size of the input does not show that a join multiplies rows, or that a filter rarely matches.
     try:
         with time_limit(_PREVIEW_S):
-            records = _preview_rows(node)
+            records = _first_rows_in_process(node)
     except OutOfTime:
         return f"<p>Call <code>show()</code> to see rows. They were not ready after {_PREVIEW_S} seconds.</p>"
 
@@ -629,18 +621,6 @@ def _is_quick(node: LimitNode) -> bool:
     with default_storage().applied():
         plan = resolve(as_planned_now(node), default_settings())
         return is_quick_to_display(Compiler(plan).plan)
-
-
-def _preview_rows(node: LimitNode) -> pa.Table | list[object]:
-    try:
-        return _first_rows_in_process(node)
-    except TaskError as error:
-        # The field may occur later in the input. A repartition keeps the limit from ending the read early.
-        all_rows = RepartitionNode(node.call, node.inputs, tasks=1)
-        after_all_rows = replace(node, inputs=(all_rows,))
-        if not (is_missing_field(error) and _is_quick(after_all_rows)):
-            raise
-    return _first_rows_in_process(after_all_rows)
 
 
 def _first_rows_in_process(node: LimitNode) -> pa.Table | list[object]:

@@ -4,7 +4,7 @@ A *provisional error* is a mistake that no single task can prove, such as a fiel
 has. Any task may report one, under a key. Another task *dismisses* that key if its own records disprove the error. That
 task must be in the same stage, upstream, or in a *parallel* one: neither upstream nor downstream, like another branch
 of a union. Once all these stages are complete, a provisional error that was not dismissed fails the job. Tasks may also
-dismiss warnings.
+dismiss warnings. If a limit has left input unread, a missing field cannot be proven, and becomes a warning.
 
 A function's error rate is also checked only once these stages are complete, because a function in the branches of a
 union runs in several parallel stages.
@@ -27,7 +27,7 @@ from jobrunner.protocol.client import OutputTotals, SubmitJob, add_output_files
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
-from jobrunner.support.error_text import counted
+from jobrunner.support.error_text import NO_SUCH_FIELD, counted
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
     FILTERED,
@@ -39,13 +39,22 @@ from jobrunner.support.spec.file_counts import (
     too_many_bad_records,
     too_many_failures,
 )
-from jobrunner.support.spec.notes import INSTALL_PHASE, AttemptNotes, CallCounts, FunctionTime, StoreTraffic, add_counts
+from jobrunner.support.spec.notes import (
+    INPUT_LEFT_UNREAD,
+    INSTALL_PHASE,
+    AttemptNotes,
+    CallCounts,
+    FunctionTime,
+    StoreTraffic,
+    add_counts,
+)
 
 # If a function gets this many records of an incremental load and fails for all, the records are hardly at fault.
 _LOAD_OUTAGE_RECORDS_MIN = 100
 
 LEDGER_BYTES_MAX = 64 << 20
 _ENTRY_SPAN = struct.Struct("<II")  # The start and end of a ledger entry.
+_NOT_IN_FIRST_ROWS = "only the first records were read, and none of them has the field"
 _LEDGER_FULL_WARNING = (
     "the job has too many counters to keep for each task, so tasks that ran again count as in an earlier run"
 )
@@ -285,6 +294,11 @@ class JobTally(msgspec.Struct, array_like=True):
         failed_calls = {name: replace(counts) for name, counts in self.calls.items() if counts.failed}
         dismissed = {text for stage in self.stages.values() for text in stage.dismissed}
         warnings = {text: tasks for text, tasks in self.notes.warnings.items() if text not in dismissed}
+        if INPUT_LEFT_UNREAD in dismissed:
+            errors = {key: text for stage in self.stages.values() for key, text in stage.provisional_errors.items()}
+            unproven = (text for key, text in errors.items() if key not in dismissed and NO_SUCH_FIELD in text)
+            warnings |= {text.replace(NO_SUCH_FIELD, _NOT_IN_FIRST_ROWS): 1 for text in unproven}
+
         fields = msgspec.structs.astuple(replace(self.notes, warnings=warnings, failed_calls=failed_calls))
         if not any(fields):
             return JobNotes()
@@ -330,7 +344,10 @@ class JobTally(msgspec.Struct, array_like=True):
 
         for name, downstream in _complete_with_parallel(reporting, parents, complete):
             for key, message in sorted(self.stages[name].provisional_errors.items(), key=itemgetter(1), reverse=True):
-                if not dismissing[key] & ~downstream:
+                witnesses = dismissing[key]
+                if NO_SUCH_FIELD in message:
+                    witnesses |= dismissing[INPUT_LEFT_UNREAD]
+                if not witnesses & ~downstream:
                     return name, message
         return None
 

@@ -42,6 +42,7 @@ class InputReader:
         task.bad_records = source.bad
         # The input sets `task.split` to each byte range as it is read.
         task.whole_split = task.split
+        self.has_reached_end = False
         self._records = 0
         self._step: Iterator[object] = iter(())
 
@@ -94,6 +95,7 @@ class InputReader:
                 self.cursor.enter(source, len(records))
                 yield records
                 self.cursor.leave()
+        self.has_reached_end = True
         self.leave()
 
     def _batches(self, *, tracks_position: bool) -> Iterator[pa.RecordBatch]:
@@ -110,6 +112,7 @@ class InputReader:
                 finally:
                     del self.cursor.origins[id(batch)]
                 self.cursor.leave()
+        self.has_reached_end = True
         self.leave()
 
 

@@ -53,6 +53,10 @@ class MapInput(Protocol):
         """Return the input counters, given the number of records read."""
         return {}
 
+    def is_cut_short(self, *, has_stopped_early: bool) -> bool:
+        """Return whether a limit has left some of the job's input unread, given whether the function has stopped."""
+        return False
+
     def undecodable_lines(self) -> dict[str, int]:
         """Return the number of lines with undecodable bytes in the first few files that have any."""
         return {}
@@ -86,6 +90,9 @@ class SplitInput:
 
     def counters(self, records: int) -> dict[str, int]:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
+
+    def is_cut_short(self, *, has_stopped_early: bool) -> bool:
+        return has_stopped_early or (self._budget is not None and not self._budget.left)
 
     def undecodable_lines(self) -> dict[str, int]:
         self._count_undecodable()

@@ -33,7 +33,7 @@ from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import BadInput
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.spec.error_policy import error_policy
-from jobrunner.support.spec.notes import AttemptNotes, CallCounts
+from jobrunner.support.spec.notes import INPUT_LEFT_UNREAD, AttemptNotes, CallCounts
 from jobrunner.support.system.files import empty_directory
 
 _OUTPUT_ERRORS = (UnsupportedKey, BadPair, BadValue, BadOutput)
@@ -130,6 +130,10 @@ class MapRunner:
         calls = bad.calls
         if bad.is_repeated_read:
             return {}, AttemptNotes()
+
+        has_stopped_early = self.function.traits.stops_early and not self._reader.has_reached_end
+        if self._input.is_cut_short(has_stopped_early=has_stopped_early):
+            self.task.dismissed.add(INPUT_LEFT_UNREAD)
 
         # Count calls anyway: a resumed run with `on_error` may reuse this task.
         if self._name and not calls:

@@ -88,6 +88,10 @@ def add_traffic(first: StoreTraffic | None, second: StoreTraffic | None) -> Stor
     return StoreTraffic(*(max(0, min(sum(pair), _COUNT_MAX)) for pair in pairs))
 
 
+# An attempt dismisses this key if a limit has left part of its input unread, which may have a field that seems missing.
+INPUT_LEFT_UNREAD = "input left unread"
+
+
 class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The notes of a finished attempt."""
 

@@ -166,17 +166,33 @@ def test_display_finds_a_field_that_the_first_rows_lack(with_late_fields: Path, 
     assert html.count("<tr><td>1</td><td>None</td></tr>") == 10
 
 
-def test_error_about_a_field_says_if_input_was_left_unread(with_late_fields: Path) -> None:
-    rows = jr.read_json(with_late_fields)
-    with pytest.raises(jr.TaskError, match="columns="):
-        rows.select("late").show(1)
-    with mock.patch.object(local_execution, "_DISPLAY_BYTES_MAX", 100):
-        assert "columns=" in rows.select("late")._repr_html_()
-    assert jr.read_json(with_late_fields, columns=["id", "late"]).select("late").take(1) == [{"late": None}]
+FIRST_ROWS = {
+    "take": lambda rows: rows.select("late").take(1),
+    "select after limit": lambda rows: rows.limit(1).select("late").collect(),
+    "on a cluster": lambda rows: rows.select("late").take(1, masters=1, slots=1),
+}
 
-    html = rows.select("typo")._repr_html_()
-    assert "no record has the field" in html
-    assert "columns=" not in html
+
+@pytest.mark.parametrize("action", FIRST_ROWS)
+def test_field_that_only_the_first_rows_lack_is_a_warning(
+    with_late_fields: Path, action: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert FIRST_ROWS[action](jr.read_json(with_late_fields)) == [{"late": None}]
+    assert "only the first records were read, and none of them has the field 'late'" in caplog.text
+
+
+def test_trial_warns_of_a_late_field(with_late_fields: Path, caplog: pytest.LogCaptureFixture) -> None:
+    rows = jr.read_json(with_late_fields / "*.jsonl").select("late")
+    rows.write_json(with_late_fields / "out", limit=2, inline=True)
+    assert list(jr.open_output(with_late_fields / "out")) == [{"late": None}] * 2
+    assert "none of them has the field 'late'" in caplog.text
+
+
+def test_missing_field_fails_if_a_limit_has_left_nothing_unread(with_late_fields: Path) -> None:
+    rows = jr.read_json(with_late_fields)
+    for first_rows in (rows.select("typo").limit(100), rows.sort("id").select("typo").limit(1)):
+        with pytest.raises(jr.TaskError, match="no record has the field 'typo'"):
+            first_rows.collect()
 
 
 def test_display_of_a_trial_says_so(tmp_path: Path) -> None:
