@@ -143,6 +143,7 @@ class Fused(msgspec.Struct, frozen=True):
     takes: Takes
     gives: Gives
     steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `fields.py`.
+    is_rescan: bool = False
 
     @property
     def __jobrunner__(self) -> FunctionTraits:
@@ -151,6 +152,7 @@ class Fused(msgspec.Struct, frozen=True):
             takes=self.takes,
             gives=self.gives,
             is_stage_function=True,
+            is_rescan=self.is_rescan,
             functions=tuple(function for operator in self.operators for function in operator.functions),
             policies=tuple(policy for operator in self.operators for policy in operator.policies),
             with_timeout=tuple(step.function for step in steps if step.policy and step.policy.timeout_s),

@@ -7,7 +7,7 @@ import msgspec
 
 from jobrunner.protocol.values import Value
 from jobrunner.support.ids import JobId
-from jobrunner.support.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, UNREADABLE, UPDATED
+from jobrunner.support.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, RESCANNED, UNREADABLE, UPDATED
 from jobrunner.support.spec.job_key import JobKey, text_of
 
 
@@ -31,6 +31,7 @@ class RunReport(Value, frozen=True, kw_only=True):
         output: The URL of the output.
         table_version: The Delta version or the Iceberg snapshot id. Null for other outputs.
         rows_read: The input records, including those that could not be parsed.
+            A source that is scanned twice counts once.
         rows_inserted: The rows that were added to the output.
         rows_updated: The rows that a merge updated.
         rows_deleted: The rows that a merge deleted.
@@ -84,7 +85,7 @@ def make_report(
         committed_by=job,
         output=output,
         table_version=table_version,
-        rows_read=counters.get("input.records", 0) + counters.get(UNREADABLE, 0),
+        rows_read=counters.get("input.records", 0) - counters.get(RESCANNED, 0) + counters.get(UNREADABLE, 0),
         rows_inserted=rows_inserted,
         rows_updated=counters.get(UPDATED, 0),
         rows_deleted=counters.get(DELETED, 0),

@@ -102,6 +102,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     read: ReadNode | None = None  # The plan node that reads `source`.
     scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Selects columns of a source with a schema.
     text_columns: tuple[str, ...] = ()  # The string columns of a columnar source.
+    is_rescan: bool = False  # See `FunctionTraits`.
     shares_splits_with: str = ""  # See `Source`.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
@@ -289,7 +290,9 @@ class Stages:
             # Keep dictionary encoding where possible.
             operators = with_late_decoding(operators, branch.text_columns)
 
-        function = Fused(_with_merged_projections(operators), _input_form(branch), gives, branch.steps)
+        function = Fused(
+            _with_merged_projections(operators), _input_form(branch), gives, branch.steps, branch.is_rescan
+        )
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)

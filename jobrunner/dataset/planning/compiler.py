@@ -222,6 +222,7 @@ class Compiler:
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
         self._joins = {join.key_set: join for join in joins_of(self.plan.root) if join.key_set}  # By their KeySetNode.
+        self._rescans = _rescans(topological(self.plan.root))
 
     @cached_property
     def _table_planner(self) -> TablePlanner:
@@ -386,12 +387,14 @@ class Compiler:
 
     def _read(self, node: nodes.ReadNode) -> None:
         if node not in self.plan.scans:
-            self._branches[node] = [self._record_planner.read(node)]
+            branch = self._record_planner.read(node)
+            self._branches[node] = [msgspec.structs.replace(branch, is_rescan=node in self._rescans)]
             return
         pruned = self.plan.pruned_source(node)
         notes = _scan_notes(node, pruned, self.plan.columns(node), column_count=len(self.plan.scans[node].schema))
         scan = partial(self.plan.scans[node].narrow, filters=node.hints)
-        branch = Branch(source=pruned.input, read=node, scan=scan, calls=(node.call,), notes=notes)
+        is_rescan = node in self._rescans
+        branch = Branch(source=pruned.input, read=node, scan=scan, is_rescan=is_rescan, calls=(node.call,), notes=notes)
         if pruned.is_cheap_to_repeat:
             schema = self.plan.scans[node].schema
             text_columns = tuple(name for name in self.plan.columns(node) if schema.field(name).type == pa.string())
@@ -406,6 +409,15 @@ def _nodes_before_limits(all_nodes: Sequence[Node]) -> set[Node]:
         if is_limit(node) or node in upstream:
             upstream.update(source for source in node.inputs if not any(use.shuffles for use in source.uses))
     return upstream
+
+
+def _rescans(all_nodes: Sequence[Node]) -> set[nodes.ReadNode]:
+    """Return all scans of each source but the one that is likely to read most of it. They share their call."""
+    before_limits = _nodes_before_limits(all_nodes)
+    reads = [node for node in all_nodes if isinstance(node, nodes.ReadNode)]
+    by_extent = sorted(reads, key=lambda read: (not read.is_for_checks, read not in before_limits, -len(read.hints)))
+    widest = {id(read.call): read for read in by_extent}
+    return set(reads).difference(widest.values())
 
 
 def _scan_notes(

@@ -351,7 +351,7 @@ class TablePlanner:
         for branch in self._stages.limit_fan_in(branches):
             rescan = _rescan_branch(branch, names)
             whole.append(branch if rescan else self._stages.stored(branch))
-            narrow.append(rescan or whole[-1])
+            narrow.append(replace(rescan, is_rescan=True) if rescan else whole[-1])
         return whole, narrow
 
     def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:

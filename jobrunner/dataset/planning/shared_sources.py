@@ -86,7 +86,7 @@ def _as_file_branch(branch: Branch) -> _FileBranch | None:
         listing = scan_listing_of(format) or list_inputs(urls)
         paths = [local_path(file.url) if is_local(file.url) else file.url for file in listing.files]
         options = (format, branch.read.source.on_error, branch.read.is_for_checks, branch.steps, branch.tracks_fields)
-        return _FileBranch(branch, urls, format, paths, reader=_encoded(options))
+        return _FileBranch(branch, urls, format, paths, reader=_encoded((options, branch.is_rescan)))
     return None
 
 

@@ -46,7 +46,7 @@ _TASKS_WITH_DETAIL = 4
 
 _BUILT_IN_COUNTERS = re.compile(
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
-    r"|input\.unreadable_records|join\.(filtered_rows|skipped_files)"
+    r"|input\.(unreadable|rescanned)_records|join\.(filtered_rows|skipped_files)"
     r"|output\.(inserted|updated|deleted|merged|rows_to_write)",
     re.DOTALL,
 )

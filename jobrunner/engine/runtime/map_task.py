@@ -33,6 +33,7 @@ from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import BadInput
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.spec.error_policy import error_policy
+from jobrunner.support.spec.file_counts import RESCANNED
 from jobrunner.support.spec.notes import INPUT_LEFT_UNREAD, AttemptNotes, CallCounts
 from jobrunner.support.system.files import empty_directory
 
@@ -139,6 +140,8 @@ class MapRunner:
         if self._name and not calls:
             calls = {self._name: CallCounts(self._reader.records)}
         built_in = {**self._input.counters(self._reader.records), "map.output_records": self.written}
+        if self.function.traits.is_rescan:
+            built_in[RESCANNED] = self._reader.records
         nonzero = {name: count for name, count in built_in.items() if count}
         notes = msgspec.structs.replace(
             self.task.notes(), bad_records=bad.by_file, calls=calls, undecodable_lines=self._input.undecodable_lines()

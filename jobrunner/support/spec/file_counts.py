@@ -19,6 +19,9 @@ BAD_RECORDS = "input.bad_records"
 # The bad records that cannot be parsed, and so are not in "input.records".
 UNREADABLE = "input.unreadable_records"
 
+# Those of "input.records" that are in a second scan of their source.
+RESCANNED = "input.rescanned_records"
+
 BAD_RECORDS_KEPT = "input.bad_records_kept"
 
 # Rows dropped before a join, because the other side lacks their keys.

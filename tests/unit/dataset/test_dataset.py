@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
@@ -79,3 +80,19 @@ def test_shared_apply_runs_once_for_each_row_that_needs_it(schema: dict[str, str
     assert list(jr.open_output(tmp_path / "out")) == [
         {f"by{n}": None if id % n else -id for n in (2, 3)} for id in range(12)
     ]
+
+
+SCANNED_TWICE = {
+    "sort": lambda rows: rows.sort("n"),
+    "window": lambda rows: rows.with_columns(total=jr.Sum("n").over()),
+    "sample": lambda rows: rows.sample(0.5),
+    "self-join": lambda rows: rows.join(rows.filter(jr.col("n") < 10), on="n", how="left"),
+    "union": lambda rows: rows.limit(1).union(rows, rows.filter(jr.col("n") > 90)).sort("n"),
+}
+
+
+@pytest.mark.parametrize("plan", SCANNED_TWICE)
+def test_rows_read_counts_a_source_once(plan: str, tmp_path: Path) -> None:
+    pq.write_table(pa.table({"n": range(100)}), tmp_path / "in", row_group_size=10)
+    rows = SCANNED_TWICE[plan](jr.read_parquet(tmp_path / "in"))
+    assert rows.write_parquet(tmp_path / "out", inline=True, mappers=2, reducers=2).report.rows_read == 100
