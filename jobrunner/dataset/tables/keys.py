@@ -31,6 +31,7 @@ from jobrunner.data.columns.arrow import (
     wrap_binary,
 )
 from jobrunner.data.columns.types import is_list, value_type
+from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.keys import as_shuffle_key
 from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, select_columns, take
 from jobrunner.dataset.tables.packing import with_nulls
@@ -384,6 +385,44 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
         tied_keys = take(select_columns(batch, [key.name for key in keys]), rows)
         order[is_tied] = rows[stable_order(row_codes(tied_keys, keys))]
     return order
+
+
+def top_rows(batch: pa.RecordBatch, keys: Sequence[SortKey], count: int) -> Integers:
+    """Return the numbers of the first `count` rows in a stable sort, in ascending order. Nothing is sorted.
+
+    The last of those rows is the *bound*. Each key is read only for the rows that have tied with it so far.
+    """
+    tied_rows = np.arange(len(batch))
+    leading_rows = []
+    for key in keys:
+        if not 0 < count < len(tied_rows):
+            break
+
+        column = batch.column(key.name)
+        if len(tied_rows) < len(batch):
+            column = take(select_columns(batch, [key.name]), tied_rows).column(0)
+        precedes, is_tied = _compare_with_bound(comparable(column), key, count)
+
+        leading_rows.append(tied_rows[precedes])
+        count -= len(leading_rows[-1])
+        tied_rows = tied_rows[is_tied]
+    return np.sort(np.concatenate([*leading_rows, tied_rows[:count]]))
+
+
+def _compare_with_bound(column: pa.Array, key: SortKey, count: int) -> tuple[Mask, Mask]:
+    """Return which values precede the `count`-th one in the order of `key`, and which equal it."""
+    values = column.drop_null()
+    rank = count if key.nulls_last else count - column.null_count
+    if not 0 < rank <= len(values):
+        is_null = is_true(column.is_null())
+        return ~is_null & key.nulls_last, is_null
+
+    select = pc.top_k_unstable if key.descending else pc.bottom_k_unstable
+    bound = values[numbers_of(select(values, rank))[-1]]
+    precedes = is_true((pc.greater if key.descending else pc.less)(column, bound))
+    if not key.nulls_last:
+        precedes |= is_true(column.is_null())
+    return precedes, is_true(pc.equal(column, bound))
 
 
 def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:

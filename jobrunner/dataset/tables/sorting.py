@@ -38,7 +38,7 @@ from jobrunner.dataset.tables.batches import (
 )
 from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Partitioner, broadcast
 from jobrunner.dataset.tables.hot_keys import is_uneven, note_hot_key
-from jobrunner.dataset.tables.keys import SortKey, group_starts, row_codes, sort_order
+from jobrunner.dataset.tables.keys import SortKey, group_starts, row_codes, sort_order, top_rows
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.total_order import BOUND_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
@@ -162,16 +162,18 @@ class TopRows(OnBatches, frozen=True):
     count: int
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        top_rows: list[pa.RecordBatch] = []
+        leaders: list[pa.RecordBatch] = []
         for batch in filter(len, items):
-            top_rows = [self._top(concatenated([*top_rows, self._top(batch)]))]
-            if batch_bytes(top_rows[0]) > piece_bytes(per_buffer=4):
-                yield from HeadRows(self.count).run(sorted_batches(chain(top_rows, items), self.keys))
+            leaders = [self._top(concatenated([*leaders, self._top(batch)]))]
+            if batch_bytes(leaders[0]) > piece_bytes(per_buffer=4):
+                yield from HeadRows(self.count).run(sorted_batches(chain(leaders, items), self.keys))
                 return
-        yield from top_rows
+
+        for batch in filter(len, leaders):
+            yield take(batch, sort_order(batch, self.keys))
 
     def _top(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        return take(batch, sort_order(batch, self.keys)[: self.count])
+        return take(batch, top_rows(batch, self.keys, self.count))
 
 
 # --- by range --------------------------------------------------------------------------------------------------------
