@@ -1,5 +1,6 @@
 """Functions that get whole columns or whole groups in the form of another library."""
 
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +102,44 @@ def test_group_function_may_give_rows_tables_or_nothing() -> None:
     ]:
         rows = ROWS.groupby("key").map_groups(function, batch_format="arrow").collect(inline=True)
         assert rows == [{"n": n} for n in expected]
+
+
+@pytest.mark.parametrize("schema", [None, {"key": "int64", "seen": pa.list_(pa.int64())}])
+def test_group_function_may_reuse_its_result_row(schema: Any) -> None:
+    class Reuser:
+        def __init__(self) -> None:
+            self.row: dict[str, Any] = {"key": 0, "seen": [0]}
+
+        def __call__(self, key: int, table: pa.Table) -> Any:
+            self.row["key"] = self.row["seen"][0] = key
+            return pa.Table.from_pylist([self.row]) if key % 1_000 == 7 else self.row
+
+    groups = jr.from_arrow(pa.table({"key": np.arange(5_000)})).groupby("key")
+    rows = groups.map_groups(Reuser, batch_format="arrow", schema=schema).collect(inline=True)
+    assert sorted(rows, key=lambda row: row["key"]) == [{"key": key, "seen": [key]} for key in range(5_000)]
+
+
+@pytest.mark.parametrize(("schema", "unfit"), [({"n": "int64"}, {"n": "seven"}), (None, 7.5)])
+def test_result_row_that_does_not_fit_names_its_group(schema: Any, unfit: object) -> None:
+    groups = jr.from_arrow(pa.table({"key": np.arange(100)})).groupby("key")
+    rows = groups.map_groups(lambda key, _: [unfit if key == 7 else {"n": key}], batch_format="arrow", schema=schema)
+
+    with pytest.raises(jr.TaskError, match="needs rows that fit a table") as caught:
+        rows.collect(inline=True)
+    assert "the record was in the group 7\n" in "".join(traceback.format_exception(caught.value))
+
+
+def test_limit_stops_the_calls_for_groups() -> None:
+    class FewCalls:
+        calls = 0
+
+        def __call__(self, key: int, table: pa.Table) -> dict[str, int]:
+            self.calls += 1
+            assert self.calls < 100
+            return {"key": key}
+
+    groups = jr.from_arrow(pa.table({"key": np.arange(5_000)})).groupby("key")
+    assert len(groups.map_groups(FewCalls, batch_format="arrow").limit(3).collect(inline=True)) == 3
 
 
 def test_group_that_is_too_large_fails_with_its_key_and_size() -> None:
