@@ -157,21 +157,43 @@ def in_plain_layout(column: pa.Array) -> pa.Array:
 
 def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Remove unused values from dictionaries, except from ordered dictionaries, whose values define the order."""
+    return _change_dictionaries(batch, _without_unused)
+
+
+def without_null_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Move nulls from the values of dictionaries to their indices, where Parquet and many kernels require them."""
+    return _change_dictionaries(batch, _without_nulls)
+
+
+def _change_dictionaries(batch: pa.RecordBatch, change: Callable[[pa.DictionaryArray], pa.Array]) -> pa.RecordBatch:
+    def changed(column: pa.Array) -> pa.Array:
+        if pa.types.is_dictionary(column.type):
+            return change(column)
+        if is_nested(column.type) and contains_type(column.type, pa.types.is_dictionary):
+            return with_child_arrays(column, column.type, list(map(changed, child_arrays(column))))
+        return column
+
     if has_only_scalars(batch.schema):
         return batch
-    return batch_of(list(map(_trim_dictionaries, batch.columns)), len(batch), batch.schema)
+    return batch_of(list(map(changed, batch.columns)), len(batch), batch.schema)
 
 
-def _trim_dictionaries(column: pa.Array) -> pa.Array:
-    data_type = column.type
-    if pa.types.is_dictionary(data_type) and not data_type.ordered:
-        used = column.indices.unique().drop_null().sort()
-        if len(used) < len(column.dictionary):
-            indices = pc.index_in(column.indices, used).cast(data_type.index_type)
-            return pa.DictionaryArray.from_arrays(indices, column.dictionary.take(used))
-    if is_nested(data_type) and contains_type(data_type, pa.types.is_dictionary):
-        return with_child_arrays(column, data_type, list(map(_trim_dictionaries, child_arrays(column))))
-    return column
+def _without_unused(column: pa.DictionaryArray) -> pa.Array:
+    return column if column.type.ordered else _with_categories(column, column.indices.unique().drop_null().sort())
+
+
+def _without_nulls(column: pa.DictionaryArray) -> pa.Array:
+    if not column.dictionary.null_count:
+        return column
+    return _with_categories(column, pc.indices_nonzero(column.dictionary.is_valid()).cast(column.type.index_type))
+
+
+def _with_categories(column: pa.DictionaryArray, kept: pa.Array) -> pa.Array:
+    """Keep the values of a dictionary that have these indices. Rows with another value become null."""
+    if len(kept) == len(column.dictionary):
+        return column
+    indices = pc.index_in(column.indices, kept).cast(column.type.index_type)
+    return pa.DictionaryArray.from_arrays(indices, column.dictionary.take(kept), ordered=column.type.ordered)
 
 
 def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:

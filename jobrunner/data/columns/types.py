@@ -216,8 +216,8 @@ def plain_type(data_type: pa.DataType) -> pa.DataType:
     if pa.types.is_run_end_encoded(data_type):
         return plain_type(data_type.value_type)
     if pa.types.is_dictionary(data_type):
-        # Arrow's IPC format does not support this.
-        if isinstance(data_type.value_type, pa.BaseExtensionType):
+        # Arrow's IPC format supports no dictionary of an extension type, and few kernels one of a nested type.
+        if isinstance(data_type.value_type, pa.BaseExtensionType) or data_type.value_type.num_fields:
             return plain_type(data_type.value_type)
         index = data_type.index_type
         # A narrow index could overflow when the dictionaries of batches are combined.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import msgspec
 import pyarrow as pa
 
-from jobrunner.data.columns.conversion import conform_batch
+from jobrunner.data.columns.conversion import conform_batch, without_null_categories
 from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError
 from jobrunner.data.formats.inputs import (
     ByteRange,
@@ -188,7 +188,7 @@ class _ConformingReader(RecordReader):
                 conformed = conform_batch(batch, self._schema_for(batch), self._constants)
             except ColumnTypeError as error:
                 raise BadInput(f"{shown_url(self._file.url)}: {error}", url=self._file.url, offset=0) from error
-            yield conformed
+            yield without_null_categories(conformed)
 
     def _find_values(self, missing: set[str], batch: pa.RecordBatch) -> None:
         """Take the columns that a batch lacks from the file's path, or accept them as None. Raises BadInput."""

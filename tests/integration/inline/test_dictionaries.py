@@ -79,3 +79,17 @@ def test_task_spills_only_if_it_lacks_memory(options: dict[str, Any], spills: bo
     with mock.patch.object(exchange, "open_spool", wraps=exchange.open_spool) as open_spool:
         assert joined.filter(c("text") != "").count(inline=True, slots=1, **options) == 400
     assert open_spool.called == spills
+
+
+@pytest.mark.parametrize("values", [["a", None, "c"], [[1], None, [2, 3]]], ids=["nulls", "lists"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_dictionary_may_hold_nulls_and_lists(values, is_nested, tmp_path):
+    column = pa.DictionaryArray.from_arrays(pa.array([2, 1, None, 0], pa.int8()), pa.array(values))
+    if is_nested:
+        column = pa.StructArray.from_arrays([column], ["inner"])
+    table = pa.table({"id": range(4), "value": column})
+    with pa.ipc.new_file(str(tmp_path / "a.arrow"), table.schema) as writer:
+        writer.write_table(table)
+
+    jr.read(str(tmp_path / "a.arrow"), "arrow").sort("id").write_parquet(tmp_path / "copy", inline=True)
+    assert list(jr.open_output(tmp_path / "copy")) == table.to_pylist()
