@@ -237,7 +237,7 @@ class SequenceReader(RecordReader):
             count = _read_vint(file)
             buffers = [unpack(self._read_bytes(file, _read_vint(file))) for _ in range(4)]
             key_lengths, keys, value_lengths, values = buffers
-            if count:
+            if count or key_lengths:
                 yield _split_by_lengths(keys, key_lengths, count), _split_by_lengths(values, value_lengths, count)
 
     def _error(self, reason: str) -> BadInput:

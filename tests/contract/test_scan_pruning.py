@@ -158,7 +158,7 @@ def test_iceberg_skips_days_without_metrics(tmp_path):
     )
     # Only the partitions remain to judge by.
     for path in tmp_path.rglob("*.parquet"):
-        path.write_bytes(b"")
+        path.unlink()
     scan = scan_of(lake.name, lake.format())
     assert [scan.narrow([], [col("time") == time]).files for time in times] == [1, 2, 2]
 

@@ -15,6 +15,7 @@ from jobrunner.data.formats.lakehouse.table import (
     table_errors,
 )
 from jobrunner.data.formats.lazy_imports import pq
+from jobrunner.data.formats.tabular.parquet_groups import checked_batches
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.support.errors import SpecError
 
@@ -52,7 +53,7 @@ def _written_rows(
         with open_input(f"{location}/{file.path}") as stream:
             parquet = pq.ParquetFile(io.BufferedReader(stream))  # type: ignore[type-var]
             stored_columns = [name for name in columns if name in parquet.schema_arrow.names]
-            for batch in parquet.iter_batches(columns=stored_columns, use_threads=False):
+            for batch in checked_batches(parquet, stored_columns):
                 yield from (partition | row for row in rows_of(batch))
 
 

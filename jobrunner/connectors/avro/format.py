@@ -293,7 +293,7 @@ class _AvroBlockDecoder:
     def decode(self, data: bytes, count: int, offset: int) -> list[Any]:
         """Return the records of a block, except for bad ones that the job skips. Raises BadRecord, _DATA_ERRORS."""
         try:
-            records = self._decode(data, count) if count else []
+            records = self._decode(data, count) if count or data else []
         except _DATA_ERRORS:
             records = list(self._decode_each(data, count, offset))
         if self._columns is None:

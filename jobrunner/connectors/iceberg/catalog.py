@@ -48,7 +48,7 @@ from jobrunner.connectors.iceberg.catalog_requests import REJECTIONS, send_once,
 from jobrunner.connectors.iceberg.file_io import StorageFileIO, delete_file, url_of
 from jobrunner.connectors.iceberg.file_ranges import iceberg_range, narrow_by_partition
 from jobrunner.connectors.iceberg.history import read_history
-from jobrunner.connectors.iceberg.manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable
+from jobrunner.connectors.iceberg.manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable, live_entries
 from jobrunner.connectors.iceberg.trust import check_no_plugin, force_storage_io, trusted_config
 from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.scan import SnapshotScan, make_scan, pack_deletions, stored_as, stored_value
@@ -383,7 +383,7 @@ class _IcebergSnapshot(ParquetSnapshot):
             return {}
         io = self._table.io
         manifests = [file for file in self._snapshot.manifests(io) if file.content == content]
-        fetched = map_urls(lambda file: file.fetch_manifest_entry(io), manifests, urls=[self.location])
+        fetched = map_urls(lambda file: live_entries(file, io), manifests, urls=[self.location])
         return dict(zip(manifests, fetched, strict=True))
 
     @cached_property

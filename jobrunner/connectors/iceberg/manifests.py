@@ -10,6 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from pyiceberg import manifest
+from pyiceberg.io import FileIO
 from pyiceberg.manifest import ManifestContent, ManifestEntry, ManifestFile
 from pyiceberg.table import TableProperties
 from pyiceberg.table.locations import load_location_provider
@@ -43,6 +44,15 @@ def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
             # pyiceberg rounds doubles to 32 bits. See findings/iceberg_doubles_read_as_floats.sh.
             return False
     return True
+
+
+def live_entries(file: ManifestFile, io: FileIO) -> list[ManifestEntry]:
+    """Return the entries of a manifest's live files. Raises ValueError if it has fewer than its list records."""
+    entries = file.fetch_manifest_entry(io)
+    recorded = (file.added_files_count or 0) + (file.existing_files_count or 0)
+    if len(entries) < recorded:
+        raise ValueError(f"the manifest {file.manifest_path} is damaged: it has {len(entries)} of {recorded} files")
+    return entries
 
 
 class IcebergSnapshotWriter:
@@ -115,7 +125,7 @@ class IcebergSnapshotWriter:
         self, spec_id: int, *, added: Iterable[manifest.DataFile] = (), old: Sequence[ManifestFile] = ()
     ) -> ManifestFile:
         path = self._locations.new_metadata_location(f"{self._transaction}-m{next(self._manifest_numbers)}.avro")
-        old_entries = list(map_urls(lambda file: file.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
+        old_entries = list(map_urls(lambda file: live_entries(file, self._io), old, urls=[url_of(path)]))
         version = self._metadata.format_version
         spec = self._metadata.specs()[spec_id]
         output = self._io.new_output(path)

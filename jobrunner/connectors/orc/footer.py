@@ -101,9 +101,15 @@ class OrcFooter:
             Stripe(entry.get(1), entry.get(1) + entry.get(2) + entry.get(3), entry.get(4), rows=entry.get(5))
             for entry in footer.messages(3)
         ]
+        rows = sum(stripe.rows for stripe in self.stripes)
+        if footer.get(6, rows) != rows:  # Field 6: numberOfRows.
+            raise ValueError(f"the footer records {footer.get(6)} rows, but its stripes have {rows}")
+
         data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
         statistics_bytes = postscript.get(5)
         self.described_bytes = data_end + statistics_bytes + footer_bytes + postscript_bytes + 1
+        if data_end > size:
+            raise ValueError("the footer places a stripe outside the file")
 
         self.columns = _parse_type(0, types=footer.messages(4), statistics=footer.messages(7)).children
         self.is_java = footer.get(9) == _JAVA_WRITER

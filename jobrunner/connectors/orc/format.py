@@ -10,6 +10,7 @@ restores the original values, or fails if they are ambiguous.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from operator import is_
 from types import SimpleNamespace
@@ -25,6 +26,7 @@ from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, ColumnarReader, ColumnarSource, ColumnFormat
+from jobrunner.data.formats.tabular.parquet_groups import with_row_count
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, SMALL_BYTES, RemoteFile, remote_file_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra, NeedsExtra, install_command
@@ -98,15 +100,20 @@ class OrcReader(ColumnarReader):
             raise SpecError(f"the format Orc needs a newer pyarrow than {pa.__version__}: {install_command('orc')}")
         if remote := remote_file_of(self._stream):
             remote.cache_tail(SMALL_BYTES)
-        try:
+        with self._footer_errors():
             footer = OrcFooter(self._stream, self.file.bytes)
+        if not self._range.start:
+            self._refuse_concatenated(footer.described_bytes)
+        return footer, ORCFile(self._stream)
+
+    @contextmanager
+    def _footer_errors(self) -> Iterator[None]:
+        try:
+            yield
         except NotImplementedError as error:
             raise self._error(f"ORC: {error}; write the file again without that option") from error
         except (ValueError, IndexError, TypeError) as error:
             raise self._invalid_data_error(f"the file is truncated or corrupt: {error}") from error
-        if not self._range.start:
-            self._refuse_concatenated(footer.described_bytes)
-        return footer, ORCFile(self._stream)
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         footer, source = self._open()
@@ -128,11 +135,12 @@ class OrcReader(ColumnarReader):
             rows_before += stripe.rows
             if self._range.start <= stripe.offset < self._range.end:
                 self._offset = stripe.offset
-                decoder = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
-                if remote := remote_file_of(self._stream):
-                    # Prefetch the bytes of these columns.
-                    remote.expect([footer.spans(stripe, columns.values())])
-                yield from self._read_stripe(source, number, columns, decoder, rows)
+                with self._footer_errors():
+                    decoder = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
+                    if remote := remote_file_of(self._stream):
+                        # Prefetch the bytes of these columns.
+                        remote.expect([footer.spans(stripe, columns.values())])
+                yield from with_row_count(self._read_stripe(source, number, columns, decoder, rows), stripe.rows)
 
     def _read_stripe(
         self, source: Any, number: int, columns: dict[int, OrcType], decoder: _StripeDecoder, rows: int

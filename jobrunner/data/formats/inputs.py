@@ -45,6 +45,7 @@ from jobrunner.data.storage.filesystem import (
     read_head,
     reading_ahead,
 )
+from jobrunner.data.storage.listing import PROBLEMS_SHOWN_MAX
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, RemoteFile
 from jobrunner.data.storage.urls import compression_of, is_local, shown_url
@@ -76,7 +77,6 @@ RECORD_SPLIT_BYTES_MAX = 16 << 20
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _REMOTE_SAMPLE_MAX = 16  # The same for remote files, each of which costs a request.
-_PROBLEMS_SHOWN_MAX = 5
 
 # Warn about unsplittable files larger than this many splits.
 _WARNING_SPLITS = 4
@@ -660,7 +660,27 @@ def sample_of(files: Sequence[InputFile]) -> Sequence[InputFile]:
 
 
 def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
-    """Yield the results of a function that calls `open_input(file)`, in order. Remote files are read ahead."""
+    """Yield the results of a function that calls `open_input(file)`, in order. Remote files are read ahead.
+
+    If a file is damaged, the others are still read, and one BadInput then names them all.
+    """
+
+    def try_reading(file: InputFile) -> T | TaskError:
+        try:
+            return read(file)
+        except (BadInput, compression.BadCompression) as error:
+            return error
+
+    results = _map_reading_ahead(try_reading, files)
+    for result in results:
+        if isinstance(result, TaskError):
+            others = [other.message for other in results if isinstance(other, TaskError)]
+            message = first_few([result.message, *others], PROBLEMS_SHOWN_MAX, "; ")
+            raise BadInput(message, url=result.fields["url"], offset=0) from result.__cause__
+        yield result
+
+
+def _map_reading_ahead(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
     if any(not has_checked_reads(file) or file.bytes > SMALL_BYTES for file in files):
         yield from map_urls(read, files, urls=[file.url for file in files])
         return
@@ -675,7 +695,7 @@ def is_archive(url: str) -> bool:
 def refuse_files(problems: list[str], expected: str) -> None:
     if not problems:
         return
-    shown = first_few(problems, _PROBLEMS_SHOWN_MAX, "; ")
+    shown = first_few(problems, PROBLEMS_SHOWN_MAX, "; ")
     raise SpecError(f"input: {shown}. The input must be {expected}", problems=problems)
 
 

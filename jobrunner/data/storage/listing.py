@@ -64,7 +64,7 @@ _ALL_HIDDEN = "all its files have names that begin with _ or ."
 _NOT_DATA = re.compile(
     r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
 )
-_PROBLEMS_SHOWN = 20
+PROBLEMS_SHOWN_MAX = 20
 
 # fsspec omits the server from paths on these stores.
 _SCHEMES_WITH_SERVER = ("hdfs", "webhdfs", *FILE_SERVERS)
@@ -260,7 +260,7 @@ def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
 def refuse_inputs(problems: list[str]) -> None:
     if not problems:
         return
-    shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
+    shown = first_few(problems, PROBLEMS_SHOWN_MAX, "; ")
     raise SpecError(f"input: {shown}", problems=problems)
 
 

@@ -30,6 +30,7 @@ from jobrunner.data.formats.inputs import open_split
 from jobrunner.data.formats.lakehouse.scan import make_scan, pack_deletions, read_scan, stored_as
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.support.errors import BadInput
+from tests.support.formats.format_io import hide_last_page
 from tests.support.formats.tables import KINDS, Lake, before_next_commit, in_order
 from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
 
@@ -284,6 +285,16 @@ def test_iceberg_position_deletes_apply_across_splits(iceberg: Lake) -> None:
     assert iceberg.read(1_000) == iceberg.read() == iceberg.rows() == expected
     assert compact(iceberg.name, iceberg.format()).files_removed == 2
     assert iceberg.read() == iceberg.rows() == expected
+
+
+def test_damaged_iceberg_deletes_bring_no_rows_back(iceberg: Lake) -> None:
+    append(iceberg, NUMBERS)
+    (task,) = iceberg.table().scan().plan_files()
+    deletes = pa.table({"file_path": [task.file.file_path], "pos": [0]})
+    add_deletes(iceberg, deletes, manifest.DataFileContent.POSITION_DELETES)
+    hide_last_page(Path(iceberg.location, "deletes.parquet"))
+    with pytest.raises(BadInput, match=r"deletes\.parquet.*records 1"):
+        iceberg.read()
 
 
 def test_iceberg_row_that_is_deleted_during_a_compaction_stays_deleted(

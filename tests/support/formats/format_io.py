@@ -5,6 +5,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import pyarrow.parquet as pq
+
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, SkipRecord, open_file_range, open_range
 from jobrunner.data.formats.registry import input_format
@@ -50,3 +52,12 @@ def records_by_range(format: Any, path: Path, count: int) -> list[int]:
     format, file = input_format(format), stat_input(str(path))
     ends = [file.bytes * number // count for number in range(count + 1)]
     return [sum(map(len, open_range(format, ByteRange(file, *bounds, ReadContext())))) for bounds in pairwise(ends)]
+
+
+def hide_last_page(path: Path) -> None:
+    """Damage a Parquet file: give its last column's page an unknown type, which readers skip."""
+    metadata = pq.read_metadata(path)
+    chunk = metadata.row_group(metadata.num_row_groups - 1).column(metadata.num_columns - 1)
+    data = bytearray(path.read_bytes())
+    data[chunk.data_page_offset + 1] ^= 0x10
+    path.write_bytes(data)

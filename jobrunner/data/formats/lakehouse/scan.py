@@ -9,6 +9,7 @@ import io
 import json
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from fractions import Fraction
 from functools import partial
 from itertools import accumulate
@@ -29,7 +30,13 @@ from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, fi
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.data.formats.tabular.parquet_footers import groups_within
-from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet, rows_between
+from jobrunner.data.formats.tabular.parquet_groups import (
+    RowGroupReader,
+    checked_batches,
+    open_parquet,
+    row_counts,
+    rows_between,
+)
 from jobrunner.data.formats.tabular.value_ranges import Bound, KeyRange, array_of_bounds
 from jobrunner.data.storage.filesystem import InputChanged, open_input, reading_ahead
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
@@ -230,15 +237,23 @@ def _read(split: _ScanSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
     with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
             try:
-                yield from _read_file(file, fields, split, hints)
+                with _damage_errors(file.url):
+                    yield from _read_file(file, fields, split, hints)
             except (FileNotFoundError, InputChanged) as error:
                 error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
                 raise
-            except (pa.ArrowException, ValueError, OSError) as error:
-                if isinstance(error, OSError) and error.errno is not None:
-                    # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
-                    raise
-                raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
+
+
+@contextmanager
+def _damage_errors(url: str) -> Iterator[None]:
+    """Convert an error in the content of a file to BadInput."""
+    try:
+        yield
+    except (pa.ArrowException, ValueError, OSError) as error:
+        if isinstance(error, OSError) and error.errno is not None:
+            # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
+            raise
+        raise BadInput(f"{shown_url(url)}: {error}", url=url, offset=0) from error
 
 
 def _is_partition_outside(file: ScanFile, key_range: KeyRange, data_type: pa.DataType) -> bool:
@@ -331,7 +346,7 @@ def _batches(
     reader: RowGroupReader, source: pq.ParquetFile, rows_by_group: dict[int, range]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
-    starts = [0, *accumulate(_row_counts(source))]
+    starts = [0, *accumulate(row_counts(source.metadata))]
     calendar = ParquetCalendar(source)
     reader.prefetch(rows_by_group)
     for group, rows in rows_by_group.items():
@@ -341,13 +356,9 @@ def _batches(
             row += len(batch)
 
 
-def _row_counts(source: pq.ParquetFile) -> list[int]:
-    return [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
-
-
 def _shard_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict[int, range]:
     """Return the range of rows that the split's shard reads from each row group, keyed by the group's index."""
-    counts = _row_counts(source)
+    counts = row_counts(source.metadata)
     groups = file.groups or range(len(counts))
     starts = [0, *accumulate(counts[group] for group in groups)]
     if split.cuts_groups and len(groups) < split.shards:
@@ -383,8 +394,8 @@ def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
         return np.flatnonzero(np.unpackbits(bitmap))
     positions = [np.empty(0, np.int64)]
     for url in file.position_deletes:
-        with _open(url) as stream:
-            for batch in open_parquet(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
+        with _damage_errors(url), _open(url) as stream:
+            for batch in checked_batches(open_parquet(stream), ["file_path", "pos"]):
                 is_this_file = pc.equal(batch["file_path"], text_scalar(file.listed_as))
                 positions.append(numbers_of(batch["pos"].filter(is_this_file)))
     return np.sort(np.concatenate(positions))

@@ -1,6 +1,7 @@
 """The scan of Delta and Iceberg tables. Filters skip files by the table's statistics, and row groups by the footers."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from itertools import compress, islice
@@ -30,8 +31,8 @@ from jobrunner.data.formats.scans import (
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import unified_schema
-from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.support.errors import BadInput
+from jobrunner.data.storage.filesystem import InputChanged, stat_input
+from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
 # The maximum number of footers to read, either to skip row groups or to measure a small table.
@@ -104,10 +105,13 @@ class ScannedTable:
         return pruned_files
 
     def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
-        """Return each file's footer, or None if it is unreadable. The task that reads the file reports the error."""
+        """Return each file's footer, or None if it cannot be opened here. Raises SpecError for damaged files."""
         sizes = {file.url: file.bytes for file in self.scan.files}
         unread = [InputFile(file.url, sizes[file.url], -1) for file in files if file.url not in self._footers]
-        self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
+        try:
+            self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
+        except BadInput as error:
+            raise SpecError(f"input: {error.message}") from error
         return [self._footers[file.url] for file in files]
 
     def stored_names(self, file: ScanFile, footer: Footer, names: Sequence[str]) -> list[str]:
@@ -136,8 +140,12 @@ class ScannedTable:
 
 def _read_footer(file: InputFile) -> Footer | None:
     try:
-        return Footer(file)
-    except (BadInput, InputChanged, FileNotFoundError, PermissionError):
+        with suppress(BadInput):
+            return Footer(file)
+        # The file may be intact, and only the size that the table records be wrong.
+        return Footer(stat_input(file.url))
+    except (InputChanged, FileNotFoundError, PermissionError):
+        # The task that reads the file reports the error, unless workers have permissions that this client lacks.
         return None
 
 

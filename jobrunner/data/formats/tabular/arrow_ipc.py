@@ -14,6 +14,7 @@ import io
 import os
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, BinaryIO, Literal
 
@@ -175,7 +176,7 @@ class ArrowReader(ColumnarReader):
         schema, undecoded = self._stored_columns()
         names = schema.names
         if is_file and not self._range.start:
-            self._refuse_concatenated(self._described_bytes())
+            self._check_footer()
 
         columns = self._source.columns_to_read(self.file, names, undecoded, self._wanted)
         read_names = columns
@@ -223,10 +224,22 @@ class ArrowReader(ColumnarReader):
         self._stream.seek(start)
         return self._stream.read()
 
-    def _described_bytes(self) -> int:
-        """Return the end of the last batch plus the footer's size. pyarrow has already verified the footer."""
+    def _check_footer(self) -> None:
+        """Raise BadInput if the file has more batches than its footer lists."""
+        batches_end = self._end_of_batches()
+        self._refuse_concatenated(batches_end + len(self._footer) - _TRAILER.size)
+
+        # Only dictionaries may follow, or the schema if there is no batch.
+        self._stream.seek(batches_end or len(_FILE_HEADER))
+        # The search ends at anything that is no message. Polars writes its schema without a length.
+        with suppress(EOFError, OSError, pa.ArrowInvalid):
+            while self._stream.tell() + len(_END_OF_STREAM) < self.file.bytes - len(self._footer):
+                if pa.ipc.read_message(self._stream).type == "record batch":
+                    raise self._invalid_data_error("the footer omits a record batch")
+
+    def _end_of_batches(self) -> int:
+        """Return the end of the last batch that the footer lists, or 0. pyarrow has already verified the footer."""
         footer = self._footer
-        size = len(footer) - _TRAILER.size
 
         def read_integer(code: str, offset: int) -> int:
             return int(struct.unpack_from("<" + code, footer, offset)[0])
@@ -236,13 +249,13 @@ class ArrowReader(ColumnarReader):
         vtable = table - read_integer("i", table)
         if read_integer("H", vtable) <= _BATCHES_SLOT:
             # The vtable is too short to have the field.
-            return size
+            return 0
         field = read_integer("H", vtable + _BATCHES_SLOT)
         if not field:
-            return size
+            return 0
         vector = table + field + read_integer("I", table + field)
         blocks = footer[vector + 4 :][: read_integer("I", vector) * _BLOCK.size]
-        return size + int(max(map(sum, _BLOCK.iter_unpack(blocks)), default=0))
+        return int(max(map(sum, _BLOCK.iter_unpack(blocks)), default=0))
 
     def _file_batches(self, source: pa.RecordBatchFileReader) -> Iterator[pa.RecordBatch]:
         for number in range(source.num_record_batches):

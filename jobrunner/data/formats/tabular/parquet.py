@@ -33,8 +33,10 @@ from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, Unc
 from jobrunner.data.formats.tabular.parquet_groups import (
     TRAILER_BYTES,
     RowGroupReader,
+    checked_batches,
     first_byte,
     open_parquet,
+    row_counts,
     rows_between,
 )
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, types_of
@@ -249,10 +251,7 @@ def _is_mostly_distinct(column: pa.Array) -> bool:
 
 
 def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
-    """Read each row group separately, because their dictionaries may not fit into one batch."""
-    source = open_parquet(file)
-    for number in range(source.num_row_groups):
-        yield from source.iter_batches(row_groups=[number], use_threads=False)
+    yield from checked_batches(open_parquet(file))
 
 
 def _null_empty_structs(column: pa.Array) -> pa.Array:
@@ -327,7 +326,12 @@ class ParquetReader(ColumnarReader):
 
     def _groups_to_read(self, source: pq.ParquetFile) -> Sequence[int]:
         groups = map(source.metadata.row_group, range(source.num_row_groups))
-        numbers = [number for number, group in enumerate(groups) if self._should_read(first_byte(group))]
+        offsets = {number: first_byte(group) for number, group in enumerate(groups) if group.num_rows}
+        # No byte range would have such a row group.
+        if not all(0 <= offset < self.file.bytes for offset in offsets.values()):
+            raise pa.ArrowInvalid("the footer places a row group outside the file")
+
+        numbers = [number for number, offset in offsets.items() if self._should_read(offset)]
         declared = getattr(self._options, "types", {})
         hints = planning_of(self._range.context).hints
         if key_ranges := [keys for keys in hints.key_ranges if keys.column not in declared]:
@@ -342,8 +346,7 @@ class ParquetReader(ColumnarReader):
         if not self._range.start:
             self._refuse_concatenated(_described_bytes(source.metadata))
         calendar = ParquetCalendar(source)
-        counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
-        rows_before = [0, *accumulate(counts)]
+        rows_before = [0, *accumulate(row_counts(source.metadata))]
         int96_paths = [] if self._drops_nanoseconds else _int96_paths(source, groups.leaves)
         for number in group_numbers:
             self._offset = first_byte(source.metadata.row_group(number))

@@ -194,7 +194,8 @@ class RowGroupReader:
 
     def _batches(self, source: pq.ParquetFile, number: int, *, rows: int) -> Iterator[pa.RecordBatch]:
         # `ParquetFile` itself selects nested fields by their dotted paths, which a dot in a name makes ambiguous.
-        yield from source.reader.iter_batches(rows, [number], column_indices=self._ordered_leaves, use_threads=False)
+        batches = source.reader.iter_batches(rows, [number], column_indices=self._ordered_leaves, use_threads=False)
+        return with_row_count(batches, source.metadata.row_group(number).num_rows)
 
     def _decode_slices(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
         """Yield slices of at most `rows` rows, whose dictionary columns `fields` fit in memory once decoded."""
@@ -228,6 +229,34 @@ class RowGroupReader:
         for batch in self._batches(source, number, rows=_PROBED_ROWS):
             return int(batch.nbytes // len(batch))
         return 0
+
+
+def with_row_count(batches: Iterable[pa.RecordBatch], recorded_rows: int) -> Iterator[pa.RecordBatch]:
+    """Yield the batches, and raise ArrowInvalid unless they have as many rows as the file's metadata records.
+
+    pyarrow's `iter_batches` may stop without an error if damage has made a column too short.
+    """
+    rows = 0
+    for batch in batches:
+        rows += len(batch)
+        yield batch
+    if rows != recorded_rows:
+        raise pa.ArrowInvalid(f"{rows} rows can be read where the footer records {recorded_rows}")
+
+
+def checked_batches(source: pq.ParquetFile, columns: Sequence[str] | None = None) -> Iterator[pa.RecordBatch]:
+    """Read each row group separately, because their dictionaries may not fit into one batch. Raises ArrowInvalid."""
+    for number, rows in enumerate(row_counts(source.metadata)):
+        yield from with_row_count(source.iter_batches(row_groups=[number], columns=columns, use_threads=False), rows)
+
+
+def row_counts(metadata: pq.FileMetaData) -> list[int]:
+    """Return the number of rows in each row group. Raises ArrowInvalid if the footer contradicts itself."""
+    counts = [metadata.row_group(number).num_rows for number in range(metadata.num_row_groups)]
+    # Early versions of parquet-rs recorded a total of 0.
+    if metadata.num_rows not in (0, sum(counts)):
+        raise pa.ArrowInvalid(f"the footer records {metadata.num_rows} rows, but its row groups have {sum(counts)}")
+    return counts
 
 
 def _wanted_leaves(stored: pa.Field, wanted: pa.DataType) -> list[bool]:
