@@ -109,6 +109,7 @@ def read_csv(
     delimiter: str = "",
     names: Sequence[str] = (),
     header: bool | None = None,
+    skip_rows: int = 0,
     types: "Mapping[str, str | pa.DataType] | None" = None,
     include_file_paths: str | None = None,
     infer_types: bool = True,
@@ -130,13 +131,16 @@ def read_csv(
         delimiter: The character between fields. By default a tab for files named *.tsv, and otherwise a comma.
         names: The column names, for files without a header.
         header: Whether the first row is a header. By default it is, unless `names` is given.
+        skip_rows: The number of lines to skip at the start of each file, before its header.
         types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
         include_file_paths: The name of an additional column with the path of each row's file.
         infer_types: Infer numbers, booleans, dates and times from a sample. If False, columns without `types` are text.
         null_values: The spellings of None besides an empty field, such as ["NA"].
         quote: The quote character. "" disables quoting.
-        escape: The character that escapes the next one.
-        multiline: Read each file in one task. Needed only if line breaks in quotes are too rare for a sample to show.
+        escape: The character that escapes a quote, or itself, inside quotes. With `quote=""`, a backslash reads the
+            text format of databases: \N is None, \n and \t are decoded, and an empty field is empty text.
+        multiline: Read each file in one task. Needed if line breaks in fields are too rare for a sample to show, and
+            for line breaks in quotes if the delimiter is a tab.
         ragged: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
         encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
@@ -157,6 +161,7 @@ def read_csv(
         delimiter=delimiter,
         names=names,
         header=header,
+        skip_rows=skip_rows,
         types=cast(dict[str, object], types or {}),
         infer_types=infer_types,
         null_values=null_values,

@@ -384,7 +384,7 @@ def test_partition_columns_are_added_to_records(tmp_path: Path) -> None:
         (Csv(header=False), "1,2\n3,4\n", [{"f0": "1", "f1": "2"}, {"f0": "3", "f1": "4"}]),
         (Csv(), '"a\nb",c\n1,2\n', [{"a\nb": "1", "c": "2"}]),
         (Csv(quote=""), 'a,b\n5" pipe,"x\n', [{"a": '5" pipe', "b": '"x'}]),
-        (Csv(escape="\\"), 'a,b\n"say \\"hi\\"",x\\,y\n', [{"a": 'say "hi"', "b": "x,y"}]),
+        (Csv(escape="\\"), 'a,b\n"say \\"hi\\"",x\\y\n', [{"a": 'say "hi"', "b": "x\\y"}]),
         (Csv(ragged="fill"), "a,b\n1\n1,2,,\n", [{"a": "1", "b": None}, {"a": "1", "b": "2"}]),
         (Csv(encoding="latin-1"), "a\n\u00e9\n", [{"a": "\u00e9"}]),
         (Csv(types={"a": "int64", "b": "float64"}), "a,b\n 7,1e3\n,\n", [{"a": 7, "b": 1e3}, {"a": None, "b": None}]),

@@ -150,8 +150,8 @@ def test_parquet_readers_agree(tmp_path_factory: pytest.TempPathFactory, data: s
     borders,
     st.sampled_from([
         (Csv(), {}),
-        (Csv(delimiter="\t", quote="'"), {"delimiter": "\t", "quotechar": "'"}),
-        (Csv(escape="\\"), {"escapechar": "\\", "doublequote": False}),
+        (Csv(delimiter=";", quote="'"), {"delimiter": ";", "quotechar": "'"}),
+        (Csv(escape="\\"), {"escapechar": "\\", "doublequote": False, "quoting": csv.QUOTE_ALL}),
     ]),
     st.sampled_from(["\n", "\r\n", "\r"]),
 )  # fmt: skip

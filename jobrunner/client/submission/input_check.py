@@ -38,7 +38,7 @@ from jobrunner.data.storage.filesystem import (
     storage_errors,
 )
 from jobrunner.data.storage.globs import is_hidden
-from jobrunner.data.storage.listing import InputDirectory, Listing, list_names, refuse_inputs
+from jobrunner.data.storage.listing import JOBRUNNER_MANIFEST, InputDirectory, Listing, list_names, refuse_inputs
 from jobrunner.data.storage.partition_columns import partition_types
 from jobrunner.data.storage.urls import is_http, is_local, shown_url
 from jobrunner.protocol.values import OUTPUT_NAME
@@ -200,7 +200,6 @@ _LOG_FILES = {
 }
 # Besides key=value, this matches Paimon's buckets, Iceberg's hashes, and jobrunner's per-job directories in a table.
 _PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
-_JOBRUNNER_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
 _BEAM_TEMPORARY = re.compile(r"beam-temp-.*-[0-9a-f]{32}")
 _SHARD = re.compile(r"(?P<prefix>.*)-\d{5}-of-(?P<count>\d{5})(?P<suffix>.*)")
 _PARTIAL_COPY = re.compile(r"\.(_COPYING_|[0-9a-f]{8}\.partial)$")  # Of Hadoop and rclone.
@@ -375,7 +374,7 @@ class _Checker:
         try:
             manifest = decode_manifest(data, where=shown)
         except CorruptData:
-            if _JOBRUNNER_MANIFEST.match(data):
+            if JOBRUNNER_MANIFEST.match(data):
                 yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
             return
         self._note_partition_types(url, manifest)

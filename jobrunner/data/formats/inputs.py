@@ -120,6 +120,9 @@ def opening_bytes(urls: Iterable[str]) -> int:
 # The key of a schema's metadata that lists, as JSON, the columns that are text only because no value was seen.
 BLANK_COLUMNS = b"jobrunner:blank"
 
+# The key in a schema's metadata for the columns that a job must not read. Its value is JSON, with the reason by name.
+UNREADABLE_COLUMNS = b"jobrunner:unreadable"
+
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     """What the destination table of a dataset implies about the columns of a source."""

@@ -19,6 +19,7 @@ import re
 import stat
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
@@ -33,6 +34,7 @@ from jobrunner.data.storage.filesystem import (
     is_directory,
     map_urls,
     open_filesystem,
+    open_input,
     raise_unless_absent,
     stat_info,
     stat_input,
@@ -59,6 +61,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
 _SUCCESS = "_SUCCESS"
+JOBRUNNER_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')  # The start of a _SUCCESS that jobrunner has written.
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 # Hidden names that are known not to hold data, so skipping them needs no warning.
 _NOT_DATA = re.compile(
@@ -255,6 +258,18 @@ def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
     else:
         files, notes = _list_remote(text, count)
     return files[:count], [problem for problem in notes.problems if _ALL_HIDDEN not in problem]
+
+
+def is_job_output(url: str) -> bool:
+    """Return whether the nearest _SUCCESS above a file is a jobrunner manifest that names the file."""
+    directory, _, name = url.rpartition("/")
+    listed_name = re.compile(rb'["/]%b"' % re.escape(os.fsencode(name)))
+    while directory and not directory.endswith("/"):
+        with suppress(*NOT_FOUND_ERRORS, PermissionError), open_input(f"{directory}/{_SUCCESS}") as file:
+            manifest = file.read()
+            return bool(JOBRUNNER_MANIFEST.match(manifest) and listed_name.search(manifest))
+        directory = directory.rpartition("/")[0]
+    return False
 
 
 def refuse_inputs(problems: list[str]) -> None:

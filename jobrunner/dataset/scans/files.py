@@ -19,6 +19,7 @@ from jobrunner.data.columns.types import NoCommonType, plain_schema, value_type,
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
     BLANK_COLUMNS,
+    UNREADABLE_COLUMNS,
     FileInputFormat,
     ReadContext,
     ScanWork,
@@ -39,7 +40,7 @@ from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.data.formats.used_paths import UsedPath
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.data.storage.listing import Listing
+from jobrunner.data.storage.listing import Listing, refuse_inputs
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
@@ -172,6 +173,7 @@ class _FileScan(Scan):
         fields |= self.inferred
         self.schema = pa.schema({name: fields[name] for name in selected_names or fields})
         self.metadata = metadata_of(stored)
+        self._unreadable: dict[str, str] = json.loads((stored.metadata or {}).get(UNREADABLE_COLUMNS, "{}"))
 
     def _inferred_types(self, fields: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
         """Return the types that are not declared, widened as if the files of earlier loads were read too."""
@@ -210,6 +212,8 @@ class _FileScan(Scan):
             ) from None
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
+        refuse_inputs([self._unreadable[name] for name in columns if name in self._unreadable])
+
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         chosen = self.select_files(filters)

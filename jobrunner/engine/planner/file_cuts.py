@@ -69,7 +69,7 @@ class FileProbe(Protocol):
         """Return the file's codec and the estimated size of its text, if it has one of `codecs` and can be cut."""
 
     def quotes_newlines(self, files: Sequence[InputFile], format: LineFormat) -> bool:
-        """Return whether a sample of these files has a line break in a quoted field."""
+        """Return whether a sample of these files has a line break inside a field."""
 
 
 class CutChooser(msgspec.Struct, frozen=True):

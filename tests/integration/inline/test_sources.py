@@ -114,7 +114,7 @@ def test_parquet_types_unite_files():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-@pytest.mark.parametrize("last", ["x,y,1", "x", "x\\,,y,1", '5",y,1'])
+@pytest.mark.parametrize("last", ["x,y,1", "x", '"x\\"",y,1', '5",y,1'])
 def test_csv_tells_empty_text_from_none(last, encoding):
     Path("a.csv").write_text(f'a,b,n\n,"",""\n"",,\n"a,"",\n""\n","NA",2\n{last}\n', encoding=encoding)
     options = {"ragged": "fill", "escape": "\\", "null_values": ["NA"]}
@@ -324,13 +324,6 @@ def test_parquet_with_dictionary_offsets_of_zero(tmp_path, mappers):
     assert pq.read_metadata(path).row_group(3).column(0).dictionary_page_offset == 0
     numbers = jr.read_parquet(path).map(lambda row: row["n"])
     assert sorted(numbers.collect(inline=True, mappers=mappers)) == list(range(40))
-
-
-def test_csv_refuses_a_null_value_that_escaping_would_turn_into_text(tmp_path):
-    path = tmp_path / "mysql.csv"
-    path.write_text("id,active\n1,Y\n2,\\N\n3,N\n")
-    with pytest.raises(jr.SpecError, match="null_values="):
-        jr.read_csv(path, escape="\\", null_values=["\\N"]).collect(inline=True)
 
 
 def test_python_caller_is_warned_of_undecodable_lines(caplog):

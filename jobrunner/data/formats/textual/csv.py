@@ -59,7 +59,7 @@ _READ_BACK_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": 
 
 
 class Csv(CsvOptions, frozen=True):
-    """Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
+    r"""Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
 
     Output takes only `delimiter`, `header` and `partition_by`.
 
@@ -68,8 +68,10 @@ class Csv(CsvOptions, frozen=True):
         delimiter: By default, a tab for input files named *.tsv, and otherwise a comma.
         types: A pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
         quote: The quote character. "" disables quoting.
-        escape: The character that escapes the next character.
-        multiline: If true, files are not split. Needed only if line breaks in quotes are too rare for a sample to show.
+        escape: The character that escapes a quote, or itself, inside quotes. With `quote=""`, a backslash reads the
+            text format of databases: \N is None, \n and \t are decoded, and an empty field is empty text.
+        multiline: If true, files are not split. Needed if line breaks in fields are too rare for a sample to show, and
+            for line breaks in quotes if the delimiter is a tab.
         encoding: The text encoding. By default, the setting `input.encoding`.
         header: Whether the first row is a header. By default it is, unless `names` is given or pairs are written.
         ragged: "fill" sets missing trailing fields to None and drops empty extra fields. "fail" rejects such rows.
@@ -78,6 +80,7 @@ class Csv(CsvOptions, frozen=True):
         null_values: Spellings of None, such as ["NA"]. An empty field is None too, but in a text column only if the
             field has no quotes and types are inferred.
         infer_types: Unless false, a dataset infers undeclared types from a sample. A `Job` reads such columns as text.
+        skip_rows: The number of lines to skip at the start of each file, before its header.
 
     Raises:
         SpecError: If an option is invalid.
@@ -282,6 +285,10 @@ class CsvRowWriter(RowWriter):
     def _write(self, columns: list[pa.Array]) -> None:
         empty, newline, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
         fields = [pc.coalesce(self._quoted(column), empty) for column in columns]
+        if len(fields) == 1:
+            # Before version 18, PostgreSQL silently stops loading at a line with only these two characters.
+            is_end_marker = pc.equal(fields[0], arrow.text_scalar("\\."))
+            fields[0] = pc.if_else(is_end_marker, arrow.text_scalar('"\\."'), fields[0])
         lines = pc.binary_join_element_wise(*fields, delimiter)
         write_lines(self._stream, pc.binary_join_element_wise(lines, empty, newline))
 

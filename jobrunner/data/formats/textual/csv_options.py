@@ -16,7 +16,7 @@ from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
 from jobrunner.data.formats.scans import TableSize
-from jobrunner.data.formats.textual.csv_sample import sample_quotes_newlines
+from jobrunner.data.formats.textual.csv_sample import sample_spans_lines
 from jobrunner.data.formats.textual.lines import LineFormat, LineSource
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.support.errors import JobrunnerError, SpecError
@@ -29,6 +29,7 @@ class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
     names: Sequence[str] = ()
     null_values: Sequence[str] = ()
     infer_types: bool | None = None
+    skip_rows: int = 0
 
 
 class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
@@ -53,8 +54,8 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         if len(set(special)) < len(special):
             raise SpecError(f"delimiter=, quote= and escape= must be different characters, not {special}")
         self._check_column_options("names", "null_values")
-        if self.escape and any(self.escape in text for text in self.null_values):
-            raise SpecError(f"null_values= cannot contain {self.escape!r}, which escape= removes first; omit escape=")
+        if type(self.skip_rows) is not int or self.skip_rows < 0:
+            raise SpecError(f"skip_rows= must be a number of lines, not {self.skip_rows!r:.200}")
 
         # In pandas, header=0 means that there is a header.
         for option in ("header", "multiline", "infer_types"):
@@ -79,6 +80,11 @@ class CsvSource(ColumnOptionSource, LineSource):
             return not self.format.names
         return self.format.header
 
+    @property
+    def is_database_text(self) -> bool:
+        """True for the text format of PostgreSQL, MariaDB and ClickHouse, which has escapes instead of quotes."""
+        return bool(self.format.escape) and not self.format.quote
+
     def delimiter_of(self, file: InputFile) -> str:
         if not self.format.delimiter and _TSV.search(file.link or file.url):
             return "\t"
@@ -89,7 +95,8 @@ class CsvSource(ColumnOptionSource, LineSource):
         return True
 
     def quotes_newlines(self, files: Sequence[InputFile]) -> bool:
-        return bool(self.format.quote) and sample_quotes_newlines(files, self.format.quote)
+        quote, escape = self.format.quote, self.format.escape
+        return bool(quote or escape) and sample_spans_lines(files, quote=quote, escape=escape)
 
     @property
     def allows_splits(self) -> bool:
@@ -97,6 +104,8 @@ class CsvSource(ColumnOptionSource, LineSource):
 
     def count_line_ends(self, data: bytes, before: bytes) -> int:
         """Count line ends in `data`, which follows the byte `before`. A lone \\r counts, and \\r\\n counts once."""
+        if self.is_database_text or (b"\r" not in data and before != b"\r"):
+            return super().count_line_ends(data, before)
         count = data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
         if before + data[:1] == b"\r\n":
             count -= 1

@@ -5,7 +5,7 @@ so splitting a file inside a quoted field raises an error. `Csv(multiline=True)`
 is read from its start, so its rows may cross a boundary. Such rows belong to the range in which their last line starts.
 
 Python's `csv` module defines the syntax. Arrow is much faster, but accepts text after a closing quote and unterminated
-quotes, so it is used only for data on which both parsers agree.
+quotes, so it is used only for data on which both parsers agree. `csv_escapes.py` adds the dialects that have escapes.
 """
 
 from __future__ import annotations
@@ -14,23 +14,25 @@ import csv
 import io
 import re
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import msgspec
 
 from jobrunner.data.formats.bad_records import line_numbers
 from jobrunner.data.formats.detection import open_text
 from jobrunner.data.formats.inputs import BadRecord, ByteRange, dicts_of, ignore_record
-from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, pc, value_texts
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, np, pa, pa_csv, pc, value_texts
 from jobrunner.data.formats.options import hints_of
+from jobrunner.data.formats.textual.csv_escapes import DatabaseTextReader, with_doubled_quotes
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.lines import BatchReader, LineReader
 from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.listing import is_job_output
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.read_ahead import remote_file_of
 from jobrunner.data.storage.urls import shown_url
@@ -47,8 +49,8 @@ if TYPE_CHECKING:
 NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?")
 
 
-_LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_MULTILINE_ADVICE = "if quoted fields contain newlines, pass multiline=True to read the file without splitting it"
+_MULTILINE_ADVICE = "if fields contain line breaks, pass multiline=True to read the file without splitting it"
+_TSV_ADVICE = 'pass quote="" if quotes are ordinary characters, or multiline=True if fields contain line breaks'
 _HEADER_BYTES = 1 << 14  # The size of the first read when looking for the header.
 _STRING = "string"
 
@@ -61,7 +63,6 @@ class _ParserState(msgspec.Struct):
 
 class _CsvReaderBase(LineReader):
     _state: _ParserState
-    _names: tuple[str, ...] | None = None
     _range_start = 0
     _is_last_block = False  # The current block is the last one of the byte range.
     _has_misquoted_row = False  # A row in the byte range was skipped because of malformed quoting.
@@ -70,8 +71,15 @@ class _CsvReaderBase(LineReader):
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
         self._delimiter = options.open_source().delimiter_of(byte_range.file)
+        self._is_database_text = options.open_source().is_database_text
+        self._is_quoted_tsv = self._delimiter == "\t" and bool(options.quote)
         # Whether an unquoted empty field is null, as for a dataset that infers types. A quoted empty field never is.
-        self._empty_is_null = hints_of(options).typed_columns is not None and options.infer_types is not False
+        infers_types = hints_of(options).typed_columns is not None and options.infer_types is not False
+        self._empty_is_null = infers_types and not self._is_database_text
+        self._null_values = list(options.null_values)
+        if self._is_database_text:
+            # The parser recognizes \N itself. Once decoded, the text \\N would look the same.
+            self._null_values = [text for text in options.null_values if text != f"{options.escape}N"]
         # input.line_bytes_max limits the size of a row.
         csv.field_size_limit(sys.maxsize)
 
@@ -80,7 +88,7 @@ class _CsvReaderBase(LineReader):
 
     def _record_starts(self) -> list[int]:
         """Return the offset of each row in the block, then that of the first malformed row or of the block's end."""
-        line_starts = [0, *accumulate(map(len, _LINE.findall(self._data)))]
+        line_starts = [0, *accumulate(map(len, self._split_lines(self._data)))]
         rows = self._parse_block(self._data)
         keeps_blank = len(self.names()) == 1
         starts = []
@@ -95,19 +103,35 @@ class _CsvReaderBase(LineReader):
     def _parse_block(self, data: bytes) -> _csv.Reader:
         """Return a `csv` reader of a block. It neither rejects nor counts undecodable bytes."""
         text, _ = self._text.decode_losslessly(data)
-        return csv.reader(io.StringIO(text, newline=""), **self._dialect())
+        return self._reader(self._text_lines(text))
+
+    def _reader(self, lines: Iterable[str], *, strict: bool = True) -> _csv.Reader:
+        """Return an iterator of the rows in these lines. It raises csv.Error."""
+        delimiter, quote, escape = self._delimiter, self.options.quote, self.options.escape
+        if self._is_database_text:
+            return cast("_csv.Reader", DatabaseTextReader(lines, delimiter=delimiter, escape=escape, strict=strict))
+        if escape:
+            lines = with_doubled_quotes(lines, delimiter=delimiter, quote=quote, escape=escape, strict=strict)
+        quoting: Any = csv.QUOTE_MINIMAL if quote else csv.QUOTE_NONE
+        return csv.reader(lines, delimiter=delimiter, quotechar=quote or None, quoting=quoting, strict=strict)
+
+    def _text_lines(self, text: str) -> Iterator[str]:
+        return io.StringIO(text, newline="\n" if self._is_database_text else "")
+
+    def _split_lines(self, data: bytes) -> list[bytes]:
+        return io.BytesIO(data).readlines() if self._is_database_text else data.splitlines(keepends=True)
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
         self._range_start = start
         self._is_last_block = False
         self._has_misquoted_row = False
-        self._state = _ParserState(expects_header=start == 0 and self.options.open_source().has_header)
+        self._state = _ParserState()
 
         pending: list[bytes] = []
         pending_bytes = 0
         reparse_bytes = 0
-        for data in super()._whole_lines(file, size, start, end):
+        for data in self._after_skipped_lines(super()._whole_lines(file, size, start, end)):
             pending.append(data)
             pending_bytes += len(data)
             pending_end = self._offset + pending_bytes
@@ -135,6 +159,18 @@ class _CsvReaderBase(LineReader):
         if pending:
             self._is_last_block = True
             yield b"".join(pending)
+
+    def _after_skipped_lines(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
+        """Drop the lines that `skip_rows` skips, and expect a header if the range has the line after them."""
+        rows_start = self._head[0] if self.options.skip_rows else 0
+        for data in blocks:
+            has_first_row = self._range_start == 0 or self._offset <= rows_start
+            skipped_bytes = min(len(data), max(0, rows_start - self._offset))
+            self._offset += skipped_bytes
+            if skipped_bytes < len(data):
+                self._state.expects_header = has_first_row and self.options.open_source().has_header
+                yield data[skipped_bytes:]
+                yield from blocks
 
     def _end_of_rows(self, data: bytes) -> int:
         """Return the size of a block without a last row that plainly ends inside quotes, so that Arrow can parse it."""
@@ -181,27 +217,21 @@ class _CsvReaderBase(LineReader):
         return _are_quotes_valid(data, quote=self.options.quote, delimiter=self._delimiter)
 
     def _has_escapes(self, data: bytes) -> bool:
+        """Return whether `escape=` changes how a block is parsed."""
         escape = self.options.escape
-        return bool(escape) and escape.encode() in data
+        return bool(escape) and (escape.encode() in data or (self._is_database_text and b"\r" in data))
 
     def names(self) -> Sequence[str]:
-        """Return the column names of the file.
+        """Return the column names of the file, which may repeat. Raises BadInput."""
+        return self.options.names or self._header_names
 
-        Raises BadInput if the header has duplicate names, or spells a column of `options.types` differently.
-        """
-        if self.options.names:
-            return self.options.names
-        if self._names is None:
-            row = self.first_row()
-            if self.options.open_source().has_header:
-                names = tuple(row)
-            else:
-                names = tuple(f"f{number}" for number in range(len(row)))
-            if len(set(names)) < len(names):
-                raise BadInput(f"{self.url}: the header has duplicate column names", url=self.url, offset=0)
-            self._refuse_misspelt_types(names)
-            self._names = names
-        return self._names
+    @cached_property
+    def _header_names(self) -> list[str]:
+        has_header = self.options.open_source().has_header
+        cells = enumerate(self.first_row())
+        names = [cell if has_header and cell and not cell.isspace() else f"f{number}" for number, cell in cells]
+        self._refuse_misspelt_types(names)
+        return names
 
     def _refuse_misspelt_types(self, names: Sequence[str]) -> None:
         """Raise BadInput if the file spells a name in `types` differently, as that column would silently stay text."""
@@ -212,7 +242,12 @@ class _CsvReaderBase(LineReader):
                 raise BadInput(f"{self.url}: {reason}", url=self.url, offset=0)
 
     def first_row(self) -> list[str]:
-        """Return the first non-blank row, which may be longer than a block."""
+        """Return the first non-blank row after the skipped lines."""
+        return self._head[1]
+
+    @cached_property
+    def _head(self) -> tuple[int, list[str]]:
+        """The offset after the skipped lines, and the first row, which may be longer than a block."""
         remote = remote_file_of(self._stream)
         with remote.reopen() if remote else open_input(self._range.file) as file:
             text = open_text(file, self.url, encoding=self._encoding)
@@ -222,23 +257,20 @@ class _CsvReaderBase(LineReader):
             while True:
                 block = read_exactly(text.file, max(_HEADER_BYTES, len(data)))
                 data += block
-                lines = io.StringIO(text.decode_losslessly(data)[0], newline="")
-                rows = csv.reader(lines, **{**self._dialect(), "strict": False})
-                first = next(filter(None, rows), [])
+                rest = self._without_skipped_lines(data)
+                lines = self._text_lines(text.decode_losslessly(rest)[0])
+                first = next(filter(None, self._reader(lines, strict=False)), [])
                 if not block or next(lines, None) is not None:
-                    return first
+                    return text.start_offset + len(data) - len(rest), first
                 if len(data) > self._line_bytes_max:
                     self._refuse_long_line(0)
 
-    def _dialect(self) -> dict[str, Any]:
-        options = self.options
-        return {
-            "delimiter": self._delimiter,
-            "quotechar": options.quote or None,
-            "quoting": csv.QUOTE_MINIMAL if options.quote else csv.QUOTE_NONE,
-            "escapechar": options.escape or None,
-            "strict": True,
-        }
+    def _without_skipped_lines(self, head: bytes) -> bytes:
+        if not self.options.skip_rows:
+            return head
+        rest = b"".join(self._split_lines(head)[self.options.skip_rows :])
+        # Otherwise, a range could start between a blank line and the header, and take the header for a row.
+        return rest.lstrip(b"\r\n") if self.options.open_source().has_header else rest
 
     def _parse_columns(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into one sequence of fields per column, or [] if it has no rows. Raises BadInput."""
@@ -248,8 +280,8 @@ class _CsvReaderBase(LineReader):
         state.header_rows = 0
         if self._has_misquoted_row and not self._lines_are_rows():
             raise self._fatal_row_error(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
-        is_quoted = any(special in text for special in (options.quote, options.escape) if special)
-        if is_quoted or (columns := _split_columns(text, self._delimiter, width)) is None:
+        needs_parser = self._is_database_text or (options.quote and options.quote in text)
+        if needs_parser or (columns := _split_columns(text, self._delimiter, width)) is None:
             return list(zip(*self._parse_rows(text), strict=True))
         if state.expects_header:
             state.header_rows = 1
@@ -301,7 +333,7 @@ class _CsvReaderBase(LineReader):
         empty_field = f"(?<!{field_character}){re.escape(quotes)}(?!{field_character})"
         # é cannot be a delimiter, quote or escape, which are ASCII.
         marked = re.sub(empty_field, r"\g<0>é", text)
-        copies = csv.reader(io.StringIO(marked, newline=""), **{**self._dialect(), "strict": False})
+        copies = self._reader(self._text_lines(marked), strict=False)
         return [[field if copy else None for field, copy in zip(row, next(copies), strict=True)] for row in rows]
 
     def _fit_row(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
@@ -316,38 +348,53 @@ class _CsvReaderBase(LineReader):
 
     def _split_rows(self, text: str) -> list[list[str]]:
         """Parse rows with `csv`, giving [] for a blank line. Sets `leftover_bytes` if the last row is incomplete."""
-        try:
-            return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
-        except csv.Error:
-            pass
+        reader = self._reader(self._text_lines(text))
+        with suppress(csv.Error):
+            rows = list(reader)
+            if reader.line_num == len(rows) or self._allows_line_breaks:
+                return rows
 
-        rows: list[list[str]] = []
-        lines = _WatchedLines(io.StringIO(text, newline=""))
-        reader = csv.reader(lines, **self._dialect())
+        rows = []
+        lines = _WatchedLines(self._text_lines(text))
+        reader = self._reader(lines)
         lines_read = 0
         try:
             for row in reader:
+                if reader.line_num > lines_read + 1 and not self._allows_line_breaks:
+                    raise csv.Error("a line break inside quotes")
                 rows.append(row)
                 lines_read = reader.line_num
         except csv.Error as error:
+            spans_lines = reader.line_num > lines_read + 1 or lines.has_run_out
+            if spans_lines and not self._allows_line_breaks:
+                reason = f"a quoted field does not end in its line; {_TSV_ADVICE}"
+                raise self._fatal_row_error(self._count_records(rows), reason) from None
+
             if not lines.has_run_out:
                 reason = f"invalid CSV row: {error}"
-                if '\\"' in text:
+                if '\\"' in text and not self.options.escape:
                     reason += "; if quotes are escaped, pass the escape character as escape="
+                if self._is_quoted_tsv:
+                    reason += '; if quotes are ordinary characters, pass quote=""'
                 if self._lines_are_rows():
                     raise self._bad_row(self._count_records(rows), reason) from error
                 raise self._fatal_row_error(self._count_records(rows), reason) from error
             if self._is_last_block:
-                reason = f"unterminated quoted field; {_MULTILINE_ADVICE}"
+                reason = f"unterminated {'quoted field' if self.options.quote else 'row'}; {_MULTILINE_ADVICE}"
                 raise self._fatal_row_error(self._count_records(rows), reason) from error
 
-            rest = b"".join(_LINE.findall(self._data)[lines_read:])
+            rest = b"".join(self._split_lines(self._data)[lines_read:])
             self._state.leftover_bytes = len(rest)
             _, undecodable = self._text.decode_losslessly(rest)
             # These lines will be counted again with the next block.
             if undecodable:
                 self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
         return rows
+
+    @cached_property
+    def _allows_line_breaks(self) -> bool:
+        """Most programs do not quote tab-separated text, in which two stray quotes would swallow the rows between."""
+        return not self._is_quoted_tsv or self.options.multiline or is_job_output(self.url)
 
     def _count_records(self, rows: list[list[str]]) -> int:
         """Count rows, excluding the header and (unless there is only one column) blank lines."""
@@ -374,21 +421,21 @@ class _CsvReaderBase(LineReader):
             data = escaped.sub(b"", data)
         if not quote:
             return True
-        if any(line.count(quote) % 2 for line in _LINE.findall(data)):
+        if any(line.count(quote) % 2 for line in self._split_lines(data)):
             return False
-        return not any(self._ends_in_quotes(line) for line in _LINE.findall(self._data) if quote in line)
+        return not any(self._ends_in_quotes(line) for line in self._split_lines(self._data) if quote in line)
 
     def _ends_in_quotes(self, line: bytes) -> bool:
         """Return True for a line such as `5","a`, whose first quote is literal because it does not start a field."""
         lines = _WatchedLines([self._text.decode_losslessly(line)[0]])
         try:
-            next(csv.reader(lines, **self._dialect()))
+            next(self._reader(lines))
         except csv.Error:
             return lines.has_run_out
         return False
 
     def _record_ends(self, data: bytes) -> list[int]:
-        ends = list(accumulate(map(len, _LINE.findall(data))))
+        ends = list(accumulate(map(len, self._split_lines(data))))
         rows = self._parse_block(data)
         row_ends: list[int] = []  # The end offset of each row in `data`.
         try:
@@ -421,6 +468,12 @@ class _CsvReaderBase(LineReader):
     @cached_property
     def _column_types(self) -> dict[str, str]:
         """The type name of each column to read. A column named in `options.columns` may be missing from the file."""
+        type_names = self._wanted_types()
+        for name in filter(type_names.__contains__, repeated_names(self.names())):
+            raise BadInput(describe_repeated(self.url, name), url=self.url, offset=0)
+        return type_names
+
+    def _wanted_types(self) -> dict[str, str]:
         options = self.options
         names = self.names()
         typed_columns = hints_of(options).typed_columns
@@ -443,7 +496,7 @@ class _CsvReaderBase(LineReader):
             return {}, 0
         all_fields = zip(self.names(), columns, strict=True)
         fields = {name: column for name, column in all_fields if name in self._column_types}
-        if nulls := frozenset(self.options.null_values):
+        if nulls := frozenset(self._null_values):
             for name, column in fields.items():
                 fields[name] = [None if field in nulls else field for field in column]
         return fields, len(columns[0])
@@ -452,6 +505,8 @@ class _CsvReaderBase(LineReader):
         """Convert a wanted column to its type. Raises BadInput."""
         kind = value_texts.named_type(self._column_types[name])
         is_inferred = name not in self.options.types
+        if arrow_types.contains_type(kind, _is_binary):
+            self._refuse_ambiguous_bytes(name, texts)
         try:
             return value_texts.parse_texts(texts, kind, is_inferred=is_inferred)
         except value_texts.TextParseError as error:
@@ -465,6 +520,16 @@ class _CsvReaderBase(LineReader):
             if error.text in NULL_SPELLINGS and self.skip_record is None:
                 reason += f"; {self._null_advice(error.text)}"
             raise self._bad_row(error.row, reason) from None
+
+    def _refuse_ambiguous_bytes(self, name: str, texts: pa.Array) -> None:
+        r"""Raise BadInput unless the fields are plain text. \x4142 is two bytes in PostgreSQL, but three in DuckDB."""
+        is_utf8 = self._text.encoding == "utf-8" and not self._text.is_transcoded
+        # \xed\xb2 and \xed\xb3 start the surrogates that stand for undecodable bytes.
+        pattern = r"\\|\xed[\xb2\xb3]" if is_utf8 else r"[\\\x80-\xff]"
+        rows = pc.indices_nonzero(pc.match_substring_regex(texts.view(pa.binary()), pattern))
+        if len(rows):
+            reason = "CSV has no standard for bytes that are escaped or not UTF-8; read them as text, or use Parquet"
+            raise self._fatal_row_error(rows[0].as_py(), f"column {name}: {reason}")
 
     def _inference_error(self, name: str, error: value_texts.TextParseError, texts: pa.Array) -> BadInput:
         """Return the error for a value that does not fit the inferred type. It is fatal, because the row is valid."""
@@ -553,13 +618,13 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         # Keep Arrow from intercepting Ctrl-C while it reads CSV.
         pa.enable_signal_handlers(False)
 
-        null_values = list(options.null_values)
+        null_values = list(self._null_values)
         if detects_nulls:
             null_values.append("")
         convert = pa_csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()),
             # Select at least one column, because Arrow reads all columns if the list is empty.
-            include_columns=[name for name in names if name in self._column_types] or names[:1],
+            include_columns=[name for name in dict.fromkeys(names) if name in self._column_types] or names[:1],
             null_values=null_values,
             strings_can_be_null=bool(null_values),
             quoted_strings_can_be_null=not detects_nulls,
@@ -584,6 +649,11 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             # A row has the wrong number of fields; `_parse_rows` handles that.
             return None
 
+        if self._is_quoted_tsv and options.quote.encode() in data:
+            lines = options.open_source().count_line_ends(data, b"") + (data[-1] not in b"\r\n")
+            if lines > len(table) + state.expects_header and not self._allows_line_breaks:
+                return None
+
         state.header_rows = int(state.expects_header)
         state.expects_header = False
         return table
@@ -604,6 +674,19 @@ def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | N
     if fields[width::step].count("\n") != newlines:
         return None
     return [fields[number::step] for number in range(width)]
+
+
+def repeated_names(names: Sequence[str]) -> list[str]:
+    return [name for name, count in Counter(names).items() if count > 1]
+
+
+def describe_repeated(url: str, name: str) -> str:
+    fix = "omit them with columns=, or name all columns with names= and header=True"
+    return f"{shown_url(url)}: the header has several columns named {name!r}; {fix}"
+
+
+def _is_binary(data_type: pa.DataType) -> bool:
+    return arrow_types.family(data_type) is arrow_types.Family.BYTES
 
 
 def _shown_type(data_type: pa.DataType) -> str:

@@ -1,4 +1,4 @@
-"""Samples of CSV files: their size, a cache of what they have shown, and the search for line breaks in quotes."""
+"""Samples of CSV files: their size, a cache of what they have shown, and the search for line breaks in fields."""
 
 import os
 from collections import OrderedDict
@@ -52,7 +52,7 @@ def sample_once(files: Sequence[InputFile], sample: Callable[[], _Answer], *, qu
     return cast(_Answer, answer)
 
 
-def has_odd_quotes(lines: bytes, quote: str) -> bool:
+def _has_odd_quotes(lines: bytes, quote: str) -> bool:
     if not quote or quote.encode() not in lines:
         return False
 
@@ -62,13 +62,24 @@ def has_odd_quotes(lines: bytes, quote: str) -> bool:
     return bool((quotes_before_line_ends % 2).any())
 
 
-def sample_quotes_newlines(files: Sequence[InputFile], quote: str) -> bool:
-    """Return whether a line has an unpaired quote, in windows like those from which types are inferred."""
+def may_span_lines(lines: bytes, *, quote: str, escape: str) -> bool:
+    """Return whether a line has an unpaired quote, or ends with an escape in a database's text format."""
+    if escape:
+        lines = lines.replace(2 * escape.encode(), b"")
+        if not quote:
+            return f"{escape}\n".encode() in lines
+        lines = lines.replace(f"{escape}{quote}".encode(), b"")
+    return _has_odd_quotes(lines, quote)
+
+
+def sample_spans_lines(files: Sequence[InputFile], *, quote: str, escape: str) -> bool:
+    """Return whether a row may span lines, in windows like those from which types are inferred."""
     sampled = files[:: -(-len(files) // SAMPLED_FILES)]
-    return sample_once(sampled, partial(_has_odd_window, sampled, quote), question=("odd quotes", quote))
+    sample = partial(_has_odd_window, sampled, quote=quote, escape=escape)
+    return sample_once(sampled, sample, question=("spans lines", quote, escape))
 
 
-def _has_odd_window(sampled: Sequence[InputFile], quote: str) -> bool:
+def _has_odd_window(sampled: Sequence[InputFile], *, quote: str, escape: str) -> bool:
     budget_bytes = SAMPLE_BYTES // len(sampled)
     window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // WINDOWS)
     count = max(2, budget_bytes // window_bytes)
@@ -78,7 +89,7 @@ def _has_odd_window(sampled: Sequence[InputFile], quote: str) -> bool:
         with open_input(file) as stream:
             stream.seek(start)
             data = read_exactly(stream, window_bytes)
-        return has_odd_quotes(data.partition(b"\n")[2] if start else data, quote)
+        return may_span_lines(data.partition(b"\n")[2] if start else data, quote=quote, escape=escape)
 
     windows = {
         (file, max(0, file.bytes - window_bytes) * step // (count - 1)) for file in sampled for step in range(count)

@@ -13,7 +13,7 @@ import logging
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from operator import attrgetter
 from typing import BinaryIO
 
@@ -22,6 +22,7 @@ from msgspec.structs import astuple, replace
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import (
     BLANK_COLUMNS,
+    UNREADABLE_COLUMNS,
     ByteRange,
     ReadContext,
     ignore_record,
@@ -31,13 +32,19 @@ from jobrunner.data.formats.inputs import (
 )
 from jobrunner.data.formats.lazy_imports import arrow, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
-from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, CsvBatchReader, CsvReader
+from jobrunner.data.formats.textual.csv_reader import (
+    NULL_SPELLINGS,
+    CsvBatchReader,
+    CsvReader,
+    describe_repeated,
+    repeated_names,
+)
 from jobrunner.data.formats.textual.csv_sample import (
     SAMPLE_BLOCK_BYTES,
     SAMPLE_BYTES,
     SAMPLED_FILES,
     WINDOWS,
-    has_odd_quotes,
+    may_span_lines,
     sample_once,
 )
 from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
@@ -97,9 +104,12 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     """
     files = [file for file in files if file.bytes]
     first_files: dict[str, InputFile] = {}
+    repeated: dict[str, str] = {}
     for file, header in zip(files, map_files(partial(_names_of, options, context), files), strict=True):
         for name in header:
             first_files.setdefault(name, file)
+        for name in repeated_names(header):
+            repeated.setdefault(name, describe_repeated(file.url, name))
     names = list(first_files or options.names)
     if not names:
         return None
@@ -131,7 +141,8 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
         inferred_types, blank_names = sample_once(sampled, infer, question=question)
         types |= inferred_types
 
-    metadata = {BLANK_COLUMNS: json.dumps(blank_names)} if blank_names else None
+    notes = {BLANK_COLUMNS: blank_names, UNREADABLE_COLUMNS: repeated}
+    metadata = {key: json.dumps(note) for key, note in notes.items() if note} or None
     return pa.schema([(name, types.get(name, pa.string())) for name in names], metadata)
 
 
@@ -189,7 +200,14 @@ def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) 
 class _SampleReader(CsvBatchReader):
     text_bytes = 0  # The decompressed bytes read so far.
     is_at_end = False
-    has_multiline_rows = False  # A quoted field spans lines, so a line need not start a row.
+    has_multiline_rows = False  # A field spans lines, so a line need not start a row.
+
+    # The job refuses line breaks and equal names, if it must. Here, that would only spoil the other columns' types.
+    _allows_line_breaks = True
+
+    @cached_property
+    def _column_types(self) -> dict[str, str]:
+        return self._wanted_types()
 
     def _block_bytes(self) -> int:
         return SAMPLE_BLOCK_BYTES
@@ -202,7 +220,9 @@ class _SampleReader(CsvBatchReader):
             for batch in self.batches():
                 batches.append(batch)
                 self.text_bytes += len(self._data)
-                self.has_multiline_rows |= has_odd_quotes(self._data, self.options.quote)
+                self.has_multiline_rows |= may_span_lines(
+                    self._data, quote=self.options.quote, escape=self.options.escape
+                )
                 if self.text_bytes >= text_bytes:
                     return batches
             self.is_at_end = True
@@ -262,7 +282,8 @@ def _sample_file(
         stream.seek(0)
         reader = _SampleReader(stream, ByteRange(file, start, start + window_bytes, strict_context), options)
         # Reading the header again could download the whole file.
-        reader._names = head_reader._names
+        if options.skip_rows or not options.names:
+            reader._head = head_reader._head
         rows = reader.first_batches(window_bytes)
         if not reader.has_multiline_rows:
             batches += rows

@@ -112,7 +112,7 @@ class LineSource(FileSource):
         return False
 
     def quotes_newlines(self, files: Sequence[InputFile]) -> bool:
-        """Return whether a sample of these splittable files has a line break in a quoted field."""
+        """Return whether a sample of these splittable files has a line break inside a field."""
         return False
 
     @property

@@ -27,6 +27,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.conversion import CONVERSION_ERRORS, conform, first_failure
 from jobrunner.data.columns.rows import column_of, decode_arrow_schema, encode_arrow_schema
+from jobrunner.data.columns.types import Family, family
 from jobrunner.support.system.imports import pc
 
 _INFERRED_TYPES = (  # The first that fits wins.
@@ -153,6 +154,8 @@ def _parse(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool) -> pa.
         return conform(_parse(texts, data_type.value_type, is_inferred=is_inferred), data_type)
     if data_type in (pa.large_string(), pa.string_view()):
         return conform(texts, data_type)
+    if is_inferred and family(data_type) is Family.BYTES and _any_match(texts, r"\\"):
+        raise ValueError("the bytes may be escaped")
     if data_type in (pa.binary(), pa.large_binary(), pa.binary_view()):
         return conform(texts.view(pa.binary()), data_type)
     if pa.types.is_fixed_size_binary(data_type):

@@ -217,11 +217,11 @@ def test_bad_header_is_never_skipped(tmp_path: Path, header: bytes) -> None:
 def test_escaped_newline_does_not_end_row(tmp_path: Path) -> None:
     """Splitting at every line around a row with a stray quote would lose one row and duplicate another."""
     path = tmp_path / "in.csv"
-    for text in (b"2,c\\\nd", b'2,"c\\"\nd"'):
+    for text in (b'2,"c\\\nd"', b'2,"c\\"\nd"'):
         path.write_bytes(b'id,n\n1,"a"b\n' + text + b"\n3,e\n4,f\n")
         with pytest.raises(BadInput, match="invalid CSV row"):
             read(path, Csv(escape="\\"))
-    path.write_bytes(b'id,n\n1,"a"b\n2,"c\\"d"\n3,e\\\\\n4,f\n')
+    path.write_bytes(b'id,n\n1,"a"b\n2,"c\\"d"\n3,"e\\\\"\n4,f\n')
     records, bad = read(path, Csv(escape="\\"), plain=False)
     assert [row["n"] for row in records] == ['c"d', "e\\", "f"] and [one["line"] for one in bad] == [2]
 
