@@ -202,7 +202,8 @@ _LOG_FILES = {
 _PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
 _BEAM_TEMPORARY = re.compile(r"beam-temp-.*-[0-9a-f]{32}")
 _SHARD = re.compile(r"(?P<prefix>.*)-\d{5}-of-(?P<count>\d{5})(?P<suffix>.*)")
-_PARTIAL_COPY = re.compile(r"\.(_COPYING_|[0-9a-f]{8}\.partial)$")  # Of Hadoop and rclone.
+# The unfinished files of Hadoop, rclone and Rust's object_store, with which DataFusion and Sail write.
+_PARTIAL_COPY = re.compile(r"\.(_COPYING_|[0-9a-f]{8}\.partial|\w+#\d+)$")
 # The AWS CLI appends eight hexadecimal digits. Decimal digits that start like a date are far more likely to be one.
 _POSSIBLE_COPY = re.compile(r"\.(partial|(?!(19|20)\d{6})[0-9a-fA-F]{8})$")
 

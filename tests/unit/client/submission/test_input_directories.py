@@ -72,6 +72,7 @@ def test_invalid_directory_is_rejected_for_any_input_form(root: str, names: list
         (["t/base_0000002/a", "t/delta_0000001_0000001_0000/a"], "t", "Hive"),
         (["t/_started_12", "t/_committed_11", "t/_started_11", "t/a"], "t", "_started_12"),
         (["t/a", "t/b._COPYING_"], "t", "b._COPYING_"),
+        (["t/a.csv", "t/b.csv#1"], "t", "b.csv#1"),
         (["t/a", "t/b.csv.e59a02d0.partial"], "t", "e59a02d0.partial"),
         (["t/a", f"t/beam-temp-out-{0:032}/b"], "t", "beam-temp-out"),
         ([f"t/beam-temp-out-{0:032}/b.json"], "**/*.json", "beam-temp-out"),
