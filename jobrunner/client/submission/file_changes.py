@@ -10,18 +10,22 @@ decides:
 2. It is changed if it starts with all the content of such a file.
 3. It is changed if it is a numbered log, such as `app.log.2`, to which rotation should have moved a loaded file.
 4. It is changed if a loaded file has the same path, apart from a compression suffix.
-5. It is changed if a producer has rewritten its directory: a partition, or a directory with `_SUCCESS`, in which no
+5. It is changed if it is a numbered log with the time and the content of another file of that log.
+6. It is changed if a producer has rewritten its directory: a partition, or a directory with `_SUCCESS`, in which no
    loaded file is left.
-6. Otherwise, it is new.
+7. Otherwise, it is new.
 
 The first three rules record the loaded file under its new path, so another file at its old path can count as new.
+
+While rotated logs are being copied, a day may have two names, or none. Rule 5 covers the first case. For the second, a
+numbered log whose path is freed or reused is *retired*: it stays in the record, under a key that is no path.
 """
 
 import logging
 import os
 import re
 from collections import defaultdict, deque
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from operator import attrgetter
 
@@ -45,12 +49,13 @@ _HEADER_BYTES_MAX = 1 << 20
 
 _COMPRESSION_SUFFIXES = (*CODECS_BY_EXTENSION, ".zip")
 _NUMBERED_LOG = re.compile(r"(?P<log>.+)\.(?P<number>[0-9]{1,4})(\.log)?")
+_RETIRED = "#retired-"  # Separates the last path of a retired log from its time.
 
 
 class FileChanges:
     """The differences between the listings of a job and the record. Raises SpecError and OSError.
 
-    Files are identified by `file_key`. `with_header` has the URLs of those whose first line is not a row.
+    Files are identified by `file_key`. `header_lines` has the number of lines before the rows, by URL.
 
     Attributes:
         new: The files that have not been loaded.
@@ -58,10 +63,10 @@ class FileChanges:
         links: For each canonical path, the paths with symbolic links that lead to it.
     """
 
-    def __init__(self, listings: Sequence[Listing], entries: FileEntries, *, with_header: Container[str]) -> None:
+    def __init__(self, listings: Sequence[Listing], entries: FileEntries, *, header_lines: Mapping[str, int]) -> None:
         self._files = {file_key(file.url): file for listing in listings for file in listing.files}
         self._directories = {directory.url for listing in listings for directory in listing.directories}
-        self._with_header = with_header
+        self._header_lines = header_lines
         self._names_in = cache(lambda directory: set(list_names(directory)))
         self._content = cache(lambda key: FileContent(self._files[key]))
         self.links = dict[str, set[str]]()
@@ -69,10 +74,11 @@ class FileChanges:
             for url, paths in listing.links.items():
                 self.links.setdefault(url, set()).update(paths)
 
-        self._entries = entries
+        self._entries = {key: version for key, version in entries.items() if _RETIRED not in key}
         self._updates = dict[str, FileVersion | None]()
         self._moves = dict[str, str]()  # The current path of each loaded file that was found, by its recorded path.
-        self._absent = dict[str, FileVersion]()  # The loaded files that have not been found in the listings.
+        # The loaded files that have not been found in the listings.
+        self._absent = {key: version for key, version in entries.items() if version and _RETIRED in key}
         self.new = dict(self._files)
         self.changed = dict[str, str]()
 
@@ -80,8 +86,11 @@ class FileChanges:
         if self.new and self._absent:
             self._find_renamed()
             self._find_grown()
+            # The other rules concern paths, which retired logs do not have.
+            self._absent = {key: version for key, version in self._absent.items() if key in self._entries}
             self._follow_rotations()
         self._find_reused_names()
+        self._find_second_names()
         if self.new and self._absent:
             self._find_rewritten_directories()
             self._warn_of_relinked_paths()
@@ -97,7 +106,10 @@ class FileChanges:
             )
 
         self._read_fingerprints(list(links))
-        return self._updates | {key: self._version_of(key, paths) for key, paths in links.items()}
+        entries = self._updates | {key: self._version_of(key, paths) for key, paths in links.items()}
+        for lost in _numbered_logs(entries.keys() & self._absent.keys()).values():
+            entries |= {f"{key}{_RETIRED}{self._absent[key].mtime_ns}": self._absent[key] for key in lost}
+        return entries
 
     def _find_unchanged(self) -> None:
         for key, version in self._entries.items():
@@ -122,9 +134,7 @@ class FileChanges:
         self._read_fingerprints(candidates)
 
         def origins_of(key: str) -> Iterator[str]:
-            stored = self._content(key)
-            # Decompressing an object would download all of it.
-            for content in [stored] if is_object_store(key) else stored.forms():
+            for content in self._forms(key):
                 for origin in by_second[seconds[key]].get(content.fingerprint, ()):
                     if origin in self._absent and origin != key and self._may_have_moved(origin, to=key):
                         yield origin
@@ -176,10 +186,11 @@ class FileChanges:
             shifts = {listed.get(self._moves[origin], number) - number for origin, number in moved_logs[log].items()}
             replaced = [origin for origin in absent if origin in self._files and self._absent[origin].bytes]
 
-            if len(shifts) == 1 and min(shifts) > 0:
-                successors = {number - min(shifts): key for key, number in listed.items()}
+            # The shifts differ if an earlier run saw some files before their rotation, and others after it.
+            if shifts and min(shifts) > 0:
                 for origin, number in absent.items():
-                    self._rotate(origin, to=successors.get(number))
+                    successors = (key for key in listed if key in self.new and listed[key] - number in shifts)
+                    self._rotate(origin, to=next(successors, None))
             elif replaced and self._is_later_rotation(sorted(listed, key=listed.__getitem__), loaded=absent):
                 logger.warning("input: rotation has deleted all loaded files of %s, and maybe some unloaded ones", log)
                 for origin in absent:
@@ -190,7 +201,7 @@ class FileChanges:
 
     def _rotate(self, origin: str, *, to: str | None) -> None:
         version = self._absent[origin]
-        if to is not None and to in self.new and version.bytes:
+        if to is not None and version.bytes:
             self._move(origin, to=to, version=version)
             self._mark_changed(to, f"it was rotated from {origin}, but its time or content differs")
         else:
@@ -221,6 +232,30 @@ class FileChanges:
             # Compression is under way, or has kept the original.
             if key in self.new and key != plain_name and plain_name in self._files and self._files[plain_name].bytes:
                 self._mark_changed(key, f"it may be a copy of {plain_name}")
+
+    def _find_second_names(self) -> None:
+        """Find the numbered logs that repeat a loaded file of their log, or a new one with a lower number."""
+        new_logs = _numbered_logs(self.new)
+        if not new_logs:
+            return
+
+        recorded = {key: version for key, version in (self._entries | self._updates).items() if version}
+        loaded_logs = _numbered_logs(recorded)
+        for log, numbers in new_logs.items():
+            self._read_fingerprints(list(numbers))
+            names = defaultdict[int | None, dict[Fingerprint | None, str]](dict)  # By time and content.
+            for key in loaded_logs[log]:
+                for time_ns in _kept_times(key, recorded[key].mtime_ns):
+                    names[time_ns][recorded[key].fingerprint] = key
+
+            for key in sorted(numbers, key=numbers.__getitem__):
+                times = _kept_times(key, self._files[key].mtime_ns)
+                same_time = names[times[0]]
+                copied = (same_time.get(content.fingerprint) for content in self._forms(key) if content.fingerprint)
+                if same_time and (first_name := next(filter(None, copied), None)) and self._has_rows(key):
+                    self._mark_changed(key, f"it is a second name of {first_name}, as while logs are being copied")
+                for time_ns in times:
+                    names[time_ns].setdefault(self._content(key).fingerprint, key)
 
     def _find_rewritten_directories(self) -> None:
         @cache
@@ -293,8 +328,13 @@ class FileChanges:
     def _has_rows(self, key: str, *, size: int = _HEADER_BYTES_MAX) -> bool:
         """Return False if the first `size` bytes of a file are blank or only a header, which many files start with."""
         content = self._content(key)
-        text = (content.decompressed or content).head(min(size, _HEADER_BYTES_MAX)).strip()
-        return b"\n" in text if content.file.url in self._with_header else bool(text)
+        lines = (content.decompressed or content).head(min(size, _HEADER_BYTES_MAX)).splitlines()
+        return any(map(bytes.strip, lines[self._header_lines.get(content.file.url, 0) :]))
+
+    def _forms(self, key: str) -> Iterable[FileContent]:
+        stored = self._content(key)
+        # Decompressing an object would download all of it.
+        return [stored] if is_object_store(key) else stored.forms()
 
     def _read_fingerprints(self, keys: Sequence[str]) -> None:
         """Read the fingerprints of remote files concurrently. Each `FileContent` caches its own."""
@@ -340,6 +380,11 @@ def _without_compression(key: str) -> str:
 def _kept_second(key: str, mtime_ns: int) -> int | None:
     """Return the part of a file's time that survives renaming and compression. On an object store, nothing does."""
     return None if is_object_store(key) else mtime_ns // SECOND_NS
+
+
+def _kept_times(key: str, mtime_ns: int) -> Sequence[int | None]:
+    """Return the times that a copy of a file may have, starting with its own. On an object store, it may have any."""
+    return [None] if is_object_store(key) else [mtime_ns, mtime_ns // SECOND_NS * SECOND_NS]
 
 
 def _partitions(key: str, version: FileVersion) -> list[dict[str, str | None]]:

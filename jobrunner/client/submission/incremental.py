@@ -278,9 +278,11 @@ def _compare(
 ) -> FileChanges:
     """Compare the listings with the record. Raises SpecError for changed input, unless its sources allow it."""
     source_files = [(source, listings[_ListingArguments.of(source)].files) for source in sources]
-    with_header = {file.url for source, files in source_files if _has_header(source) for file in files}
+    header_lines = {
+        file.url: lines for source, files in source_files if (lines := _header_lines(source)) for file in files
+    }
     with storage_errors("input"):
-        changes = FileChanges(list(listings.values()), entries, with_header=with_header)
+        changes = FileChanges(list(listings.values()), entries, header_lines=header_lines)
     for listing in listings.values():
         _check_missing_paths(listing, entries)
     if not changes.changed:
@@ -300,11 +302,11 @@ def _compare(
     return changes
 
 
-def _has_header(source: Source) -> bool:
+def _header_lines(source: Source) -> int:
     format = unwrapped(source.format)
     if not isinstance(format, Csv):
-        return False
-    return not format.names if format.header is None else format.header
+        return 0
+    return format.skip_rows + format.open_source().has_header
 
 
 def _check_missing_paths(listing: Listing, entries: FileEntries) -> None:

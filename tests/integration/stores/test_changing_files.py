@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 import subprocess
 import uuid
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,7 @@ class Landing:
         self.lake = Lake(kind, home)
         self.written = list[int]()
         self._times_ns = count(1_700_000_000_123_456_789, 10**9)
+        self._server_logs = list[tuple[int, int]]()  # The number and the time of each day's log, from the newest.
 
     def append(self, name: str, *, header: str = "", time_ns: int = 0) -> Path:
         path = self.path / name
@@ -46,6 +47,21 @@ class Landing:
             file.write(f"{header}{self.written[-1]}\n")
         os.utime(path, ns=(0, time_ns or next(self._times_ns)))
         return path
+
+    def rotate_on_server(self) -> None:
+        self.written.append(len(self.written))
+        self._server_logs.insert(0, (self.written[-1], next(self._times_ns)))
+
+    def copy_from_server(self, *, kept: int, copied: int | None = None) -> None:
+        """Copy the server's `kept` logs as `rsync -a` does, in the order of their names. Stop after `copied` files."""
+        logs = dict(enumerate(self._server_logs[:kept], start=1))
+        (self.path / "mirror").mkdir(exist_ok=True)
+        for age in sorted(logs, key=str)[:copied]:
+            number, time_ns = logs[age]
+            text = f"{number}\n".encode()
+            path = self.path / "mirror" / ("log.1" if age == 1 else f"log.{age}.gz")
+            path.write_bytes(text if age == 1 else gzip.compress(text, mtime=0))
+            os.utime(path, ns=(0, time_ns))
 
     def run(self, command: str) -> None:
         subprocess.run(command, shell=True, cwd=self.path, check=True)
@@ -139,6 +155,48 @@ def test_skipped_log_stays_skipped_while_it_rotates(landing: Landing, command: s
         assert landing.load("log.*", on_changed="skip") == landing.written
 
 
+@pytest.mark.parametrize("on_changed", ["fail", "skip"])
+@pytest.mark.parametrize(("kept", "copied"), [(kept, copied) for kept in (7, 11) for copied in range(kept)])
+@pytest.mark.ci_cases("7-3-fail", "11-2-fail", "11-5-skip")
+def test_load_during_a_copy_doubles_nothing(landing: Landing, kept: int, copied: int, on_changed: str) -> None:
+    """With 7 files, a day has no name for a while. With 11, one is both log.9.gz and log.10.gz."""
+    for _ in range(kept):
+        landing.rotate_on_server()
+    landing.copy_from_server(kept=kept)
+    landing.load()
+
+    landing.rotate_on_server()
+    landing.copy_from_server(kept=kept, copied=copied)
+    with suppress(SpecError):
+        landing.load(on_changed=on_changed)
+
+    landing.rotate_on_server()
+    landing.copy_from_server(kept=kept)
+    assert landing.load() == landing.written
+
+
+@pytest.mark.parametrize("command", ["cp -p log.1 log.2", "gzip -k log.1 && mv log.1.gz log.2.gz"])
+def test_first_load_refuses_two_names_of_one_log(landing: Landing, command: str) -> None:
+    landing.append("log.1")
+    landing.run(command)
+    with pytest.raises(SpecError, match=r"second name of .*log\.1"):
+        landing.load()
+    assert landing.load(on_changed="skip") == [0]
+
+
+def test_log_that_returns_after_rotation_stays_loaded(landing: Landing) -> None:
+    landing.append("host=a/log.2")
+    landing.append("host=a/log.1")
+    landing.load()
+
+    landing.run("cd host=a && mv log.2 ../.away && mv log.1 log.2")
+    landing.append("host=a/log.1")
+    landing.load()
+
+    landing.run("mv .away host=a/log.3 && gzip host=a/log.3")
+    assert landing.load() == landing.written
+
+
 def test_rewritten_shards_are_no_rotation(landing: Landing) -> None:
     landing.append("part.1")
     landing.append("part.2")
@@ -160,10 +218,12 @@ def test_deleted_partitions_other_patterns_and_filled_files_are_allowed(landing:
     assert landing.load("*/*/b") == landing.written
 
 
-def test_csv_has_not_grown_from_a_deleted_header(landing: Landing) -> None:
+@pytest.mark.parametrize("skip_rows", [0, 2])
+def test_csv_has_not_grown_from_a_deleted_header(landing: Landing, skip_rows: int) -> None:
     for name, text in {"a": "n\n1\n", "b": "n\n", "c": "n\n2\n"}.items():
-        (landing.path / name).write_text(text)
-        jr.read_csv(landing.url, incremental=True).write_delta(landing.lake.name, mode="append", inline=True)
+        (landing.path / name).write_text("title\n" * skip_rows + text)
+        rows = jr.read_csv(landing.url, skip_rows=skip_rows, incremental=True)
+        rows.write_delta(landing.lake.name, mode="append", inline=True)
         (landing.path / name).unlink()
     assert landing.lake.rows() == [{"n": 1}, {"n": 2}]
 
@@ -193,13 +253,20 @@ def test_copy_in_a_bucket_is_refused(
 
 
 NAMES = st.sampled_from(["a", "b", "done/a", "log.1", "log.2", "day=1/a", "day=1/b", "day=2/a"])
-EVENTS = st.tuples(st.sampled_from(["deliver", "rename", "compress", "delete", "grow"]), st.integers(0, 9), NAMES)
+EVENTS = st.tuples(
+    st.sampled_from(["deliver", "rename", "compress", "delete", "grow", "copy"]), st.integers(0, 11), NAMES
+)
+SERVER_LOGS = st.sampled_from([4, 11])
 
 
-def change(landing: Landing, action: str, choice: int, name: str) -> None:
-    files = sorted(filter(Path.is_file, landing.path.rglob("*")))
+def change(landing: Landing, action: str, choice: int, name: str, *, kept: int) -> None:
+    # Only the copy changes the mirror.
+    files = sorted(file for file in landing.path.rglob("*") if file.is_file() and file.parent.name != "mirror")
     file = files[choice % len(files)] if files else None
-    if action == "deliver" or file is None:
+    if action == "copy":
+        landing.rotate_on_server()
+        landing.copy_from_server(kept=kept, copied=choice % kept + 1)
+    elif action == "deliver" or file is None:
         (landing.path / name).unlink(missing_ok=True)
         landing.append(name, header="# a shared header\n")
     elif action == "delete":
@@ -221,7 +288,7 @@ def merge_into_database(landing: Landing) -> list[int]:
         jr.read_text(landing.url, incremental=True).flat_map(parse).write_database(
             f"sqlite:///{path}", "lines", mode="append", inline=True
         )
-    rows = jr.read_text(landing.url).flat_map(parse).select("n")
+    rows = jr.read_text(landing.url).flat_map(parse).select("n").distinct()
     rows.write_database(f"sqlite:///{path}", "lines", mode="merge", on="n", inline=True)
     with closing(sqlite3.connect(path)) as connection:
         return [number for (number,) in connection.execute("select n from lines order by n")]
@@ -235,13 +302,17 @@ def test_each_line_is_loaded_once_or_the_run_is_refused(
     tmp_path_factory: pytest.TempPathFactory, kind: str, examples: int
 ) -> None:
     @settings(max_examples=examples, deadline=None)
-    @given(st.lists(st.lists(EVENTS, min_size=1, max_size=4), min_size=3, max_size=5))
-    def check(nights: list[list[tuple[str, int, str]]]) -> None:
+    @given(st.lists(st.lists(EVENTS, min_size=1, max_size=4), min_size=3, max_size=5), SERVER_LOGS)
+    def check(nights: list[list[tuple[str, int, str]]], kept: int) -> None:
         landing = Landing(tmp_path_factory.mktemp("load"), kind)
+        for _ in range(kept):
+            landing.rotate_on_server()
+        landing.copy_from_server(kept=kept)
+
         expected = set[int]()
         for night, events in enumerate(nights):
             for event in events:
-                change(landing, *event)
+                change(landing, *event, kept=kept)
             landing.append(f"night-{night}")
 
             try:

@@ -72,7 +72,7 @@ def test_etag_decides_before_time(loaded: tuple[int, int, str], now: tuple[int, 
 def test_record_has_no_secrets_and_tells_their_urls_apart() -> None:
     urls = ["https://host/get?key=secret1", "https://host/get?key=secret2"]
     files = tuple(InputFile(url, 1, 1) for url in urls * 2)
-    entries = FileChanges([Listing(files)], {}, with_header=()).entries_to_record(files)
+    entries = FileChanges([Listing(files)], {}, header_lines={}).entries_to_record(files)
     assert list(entries) == list(map(file_key, urls)) and len(entries) == 2
     assert "secret" not in str(entries)
 
