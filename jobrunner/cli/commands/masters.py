@@ -211,7 +211,7 @@ def recover(
     failed_jobs: FailJobOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Recover from losing a quorum of masters, or from a log entry that stops them.
+    """Recover from a lost quorum or a log entry that raises.
 
     Creates new masters from the longest surviving log. Without --yes, only reports what may be lost.
 
