@@ -148,17 +148,24 @@ def compile_plan(
             ended = ended.then(StoreFields(ended.steps))
         stages.builder.write(stages.close(ended), format=format, schema=schema)
 
-    graph = stages.builder.build()
-    if sink == "encoded":
-        graph = msgspec.structs.replace(graph, named_outputs={FIELDS_OUTPUT: output_format("jsonl")})
-    uneven_calls = stages.running_any_of(calls_that_may_be_uneven(compiler.plan))
-    graph = msgspec.structs.replace(
-        graph, dataset_summary=summary(plan.root), operations=stages.operations(graph), uneven_calls=uneven_calls
-    )
+    graph = _finished_graph(compiler, sink, root=plan.root)
     check_loop_variables(graph.user_functions())
 
     mark_depth = compiler.types.mark_depth(output)
     return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches, mark_depth)
+
+
+def _finished_graph(compiler: Compiler, sink: Sink, *, root: Node) -> JobGraph:
+    """Build the compiler's stages, with what `status` and the run's advice need to know about the dataset."""
+    stages = compiler.stages
+    graph = stages.builder.build()
+    if sink == "encoded":
+        graph = msgspec.structs.replace(graph, named_outputs={FIELDS_OUTPUT: output_format("jsonl")})
+
+    uneven_calls = stages.running_any_of(calls_that_may_be_uneven(compiler.plan))
+    return msgspec.structs.replace(
+        graph, dataset_summary=summary(root), operations=stages.operations(graph), uneven_calls=uneven_calls
+    )
 
 
 def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
