@@ -557,7 +557,7 @@ class JoinNode(Node, frozen=True, eq=False):
 
     spec: JoinSpec
     broadcast: bool | None  # The `broadcast=` argument of `Dataset.join`.
-    strategy: JoinStrategy | None = None  # If set, the optimizer must use this strategy.
+    strategy: JoinStrategy | None = None  # Set by the optimizer. Without one, the join shuffles.
     key_set: KeySetNode | None = None  # The summary of one side's keys that filters the other side.
 
     @cached_property

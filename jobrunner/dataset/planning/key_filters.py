@@ -16,10 +16,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
-from jobrunner.dataset.lineage import UNKNOWN_SCHEMA
 from jobrunner.dataset.nodes import JoinNode, KeyFilterNode, KeySetNode, joins_of
 from jobrunner.dataset.plan import InputRole, Node, keeps_unmatched, topological
 from jobrunner.dataset.planning.estimates import Estimates
@@ -68,11 +65,11 @@ class _FilterPlace(NamedTuple):
         return self.consumer.inputs[self.position]
 
 
-def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
-    """Add key filters and pin the join strategies. If the plan changes, the caller must prune its columns again."""
+def with_key_filters(plan: ResolvedPlan) -> Node:
+    """Return the root of a plan with key filters."""
     joins = [join for join in joins_of(plan.root) if plan.joins_tables(join) and not join.functions]
     if not joins:
-        return plan
+        return plan.root
     planner = _FilterPlanner(plan)
     for join in joins:
         planner.add(join)
@@ -126,8 +123,7 @@ class _FilterPlanner:
         start = _FilterPlace(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
         places = list(self._earliest_places(start))
         if any(map(self._may_save_time, places)):
-            self._key_sets[join] = KeySetNode(join.call, (), 1 - filtered_side, positions, types)
-            self._plan.row_schemas[self._key_sets[join]] = UNKNOWN_SCHEMA
+            self._key_sets[join] = self._plan.add(KeySetNode(join.call, (), 1 - filtered_side, positions, types))
             for place in places:
                 self._filters[place.consumer, place.position].append((place, self._key_sets[join]))
 
@@ -180,10 +176,10 @@ class _FilterPlanner:
                 return []
         return places
 
-    def rewritten(self) -> ResolvedPlan:
+    def rewritten(self) -> Node:
         plan = self._plan
         if not self._key_sets:
-            return plan
+            return plan.root
         copies: dict[Node, Node] = {}
         sides: dict[Node, _Edge] = {key_set: (join, key_set.side) for join, key_set in self._key_sets.items()}
 
@@ -205,17 +201,17 @@ class _FilterPlanner:
                 source = KeyFilterNode(
                     key_set.call, (source, copies[key_set]), place.columns, key_set.types, place.precedes_groups
                 )
-                plan.row_schemas[source] = plan.row_schemas[place.source]
+                plan.add(source)
             return source
 
         for node in topological(plan.root, dependencies):
             inputs = tuple(map(filtered_input, edges_into(node)))
             if isinstance(node, JoinNode):
                 key_set = copies[self._key_sets[node]] if node in self._key_sets else None
-                copies[node] = plan.copy(node, inputs=inputs, strategy=plan.strategy(node), key_set=key_set)
+                copies[node] = plan.copy(node, inputs=inputs, key_set=key_set)
             else:
                 copies[node] = plan.with_inputs(node, inputs)
-        return replace(plan, root=copies[plan.root])
+        return copies[plan.root]
 
 
 def _filtered_columns(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_FilteredColumn]:

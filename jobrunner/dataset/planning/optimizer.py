@@ -1,9 +1,13 @@
-"""The optimizations of a logical plan. Each is a rule: a function that returns an equivalent plan.
+"""The optimizations of a logical plan, in two lists of rules.
 
-Their order matters, but any rule can be left out, so tests can disable one and check that the results stay the same.
+    REWRITES     each returns the root of an equivalent plan
+    DECISIONS    each records something about the nodes of the final plan, and changes none of them
+
+A decision is stored by node, so it would be lost if a rewrite copied that node afterwards. The order within a list
+matters, but any rule can be left out, so tests can disable one and check that the results stay the same.
 """
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from functools import partial
 
 from msgspec.structs import replace
@@ -39,18 +43,25 @@ from jobrunner.dataset.planning.struct_fields import prune_struct_fields
 
 def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Apply all rules. With `is_ordered`, the order of the result can be observed."""
-    plan = _with_pinned_strategies(_with_comparable_uuids(plan), is_ordered=is_ordered)
-    for rule in RULES:
-        plan = rule(plan)
+    for rewrite in (_with_comparable_uuids, partial(_with_pinned_strategies, is_ordered=is_ordered), *REWRITES):
+        root = rewrite(plan)
+        assert isinstance(root, Node), f"{rewrite} must return a node, or else it belongs in DECISIONS"
+        plan = replace(plan, root=root)
+
+    for decide in DECISIONS:
+        decided = decide(plan)
+        keeps_nodes = isinstance(decided, ResolvedPlan) and decided.root is plan.root
+        assert keeps_nodes, f"{decide} changes the plan, so it belongs in REWRITES"
+        plan = decided
     return plan
 
 
-def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
+def repeat_scans(plan: ResolvedPlan) -> Node:
     """Give each consumer of columnar files its own scan, with its own columns and filters, instead of a stored copy."""
     all_nodes = topological(plan.root)
     if sum(len(node.inputs) for node in all_nodes) < len(all_nodes):
         # No node has several consumers.
-        return plan
+        return plan.root
     repeatable = set[Node]()
 
     def private_copy(source: Node) -> Node:
@@ -65,10 +76,10 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
             return node
         return plan.copy(node, inputs=tuple(map(private_copy, inputs)))
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
-def merge_unions(plan: ResolvedPlan) -> ResolvedPlan:
+def merge_unions(plan: ResolvedPlan) -> Node:
     """Turn nested unions into one, so that the rows of each input are converted only once."""
     uses = use_counts(topological(plan.root))
     unions = {node for node in topological(plan.root) if isinstance(node, nodes.UnionNode)}
@@ -80,10 +91,10 @@ def merge_unions(plan: ResolvedPlan) -> ResolvedPlan:
             merged += new_source.inputs if is_nested and plan.is_typed(node) == plan.is_typed(source) else [new_source]
         return plan.with_inputs(node, tuple(merged))
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
-def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
+def limit_sorts(plan: ResolvedPlan) -> Node:
     """Turn a sort that is followed by a limit into a top-N, unless that would call its key function again."""
     uses = use_counts(topological(plan.root))
 
@@ -95,10 +106,10 @@ def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
                 inputs = (plan.copy(inputs[0], count=count),)
         return plan.with_inputs(node, inputs)
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
-def skip_sorts_before_distinct(plan: ResolvedPlan) -> ResolvedPlan:
+def skip_sorts_before_distinct(plan: ResolvedPlan) -> Node:
     """Let a `distinct` of sorted records choose the first of each key itself, which saves the shuffle of the sort."""
     uses = use_counts(topological(plan.root))
 
@@ -109,7 +120,7 @@ def skip_sorts_before_distinct(plan: ResolvedPlan) -> ResolvedPlan:
                 return plan.copy(node, inputs=sort.inputs, order=sort.key, descending=sort.descending)
         return plan.with_inputs(node, inputs)
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
 # --- columns ---------------------------------------------------------------------------------------------------------
@@ -153,22 +164,26 @@ def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[str]) -> Set[st
 # --- joins -----------------------------------------------------------------------------------------------------------
 
 
-def broadcast_small_sides(plan: ResolvedPlan) -> ResolvedPlan:
+def broadcast_small_sides(plan: ResolvedPlan) -> Node:
     """Send a small side of a join to every task, so that the other side needs no shuffle."""
-    joins = [join for join in joins_of(plan.root) if join.strategy is None]
-    estimates = Estimates(plan)
-    return replace(plan, strategies={node: _join_strategy(plan, node, estimates.is_small) for node in joins})
+    if not joins_of(plan.root):
+        return plan.root
+    estimates = Estimates(prune_columns(plan))
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if isinstance(node, nodes.JoinNode) and node.strategy is None:
+            return plan.copy(node, inputs=inputs, strategy=_join_strategy(plan, node, estimates.is_small))
+        return plan.with_inputs(node, inputs)
+
+    return rewritten(plan.root, rewrite)
 
 
-def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
+def filter_by_join_keys(plan: ResolvedPlan) -> Node:
     """Drop the rows of a join's larger side that cannot match, as near to their source as possible."""
-    filtered = with_key_filters(plan)
-    if filtered is plan or not plan.used:
-        return filtered
-    return prune_columns(filtered)
+    return with_key_filters(prune_columns(plan)) if joins_of(plan.root) else plan.root
 
 
-def _with_comparable_uuids(plan: ResolvedPlan) -> ResolvedPlan:
+def _with_comparable_uuids(plan: ResolvedPlan) -> Node:
     """Give each `skip_existing` the keys that its types require, before any rule relies on those keys."""
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
@@ -177,10 +192,10 @@ def _with_comparable_uuids(plan: ResolvedPlan) -> ResolvedPlan:
         join = node.with_comparable_uuids([plan.row_schemas[source] for source in inputs])
         return plan.copy(node, inputs=inputs, spec=join.spec)
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
-def _with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
+def _with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> Node:
     """Pin the strategy of joins with `broadcast=`, an observable order, or a schema but a schemaless right side.
 
     The strategy affects the order of the rows, which must not depend on filters or projections after the join. The size
@@ -189,8 +204,9 @@ def _with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> Resolved
     ordered = ordered_nodes(plan.root, is_ordered=is_ordered)
 
     def is_small_alone(side: Node, as_records: bool) -> bool:
-        side_plan = prune_columns(push_down_filters(replace(plan, root=side, needs_result=True)))
-        return Estimates(side_plan).is_small(side_plan.root, as_records)
+        side_plan = replace(plan, root=side, needs_result=True)
+        side_plan = replace(side_plan, root=push_down_filters(side_plan))
+        return Estimates(prune_columns(side_plan)).is_small(side_plan.root, as_records)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if not isinstance(node, nodes.JoinNode):
@@ -204,25 +220,23 @@ def _with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> Resolved
             return plan.copy(node, inputs=inputs, strategy=_join_strategy(plan, node, is_small_alone))
         return plan.with_inputs(node, inputs)
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
     """Return a node with the left keys that match a schemaless right side. Only keys are then converted to Python."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
-    keys = nodes.ProjectNode(
-        node.call, (table,), Projection({name: Column(name) for name in names}, keeps_others=False)
-    )
-    distinct = nodes.DistinctNode(node.call, (keys,), Key("join", names))
+    projection = Projection({name: Column(name) for name in names}, keeps_others=False)
+    keys = plan.add(nodes.ProjectNode(node.call, (table,), projection))
+    distinct = plan.add(nodes.DistinctNode(node.call, (keys,), Key("join", names)))
     matched = nodes.JoinNode(
         node.call, (distinct, records), replace(node.spec, how="semi"), node.broadcast, node.strategy
     )
-    types = {name: plan.row_schemas[table].types[name] for name in names}
-    plan.row_schemas[keys] = plan.row_schemas[distinct] = RowSchema(types, is_open=False)
 
-    # Use plain types, because the order of categories is lost in the conversion to Python.
-    plan.row_schemas[matched] = RowSchema({name: arrow_types.value_type(types[name]) for name in names}, is_open=False)
+    # Unlike the user's own semi join, it has plain types, because the order of categories is lost in Python.
+    types = {name: arrow_types.value_type(data_type) for name, data_type in plan.row_schemas[keys].types.items()}
+    plan.row_schemas[matched] = RowSchema(types, is_open=False)
     return matched
 
 
@@ -240,17 +254,19 @@ def _join_strategy(plan: ResolvedPlan, node: nodes.JoinNode, is_small: Callable[
     return "shuffle"
 
 
-# The used columns and the join strategies are stored by node, so a later rule must set them for the nodes it copies.
-RULES = (
+REWRITES: Sequence[Callable[[ResolvedPlan], Node]] = (
     repeat_scans,
     merge_unions,
     push_down_filters,
     limit_sorts,
     skip_sorts_before_distinct,
     prune_struct_fields,
-    prune_columns,
     broadcast_small_sides,
     filter_by_join_keys,
+)
+
+DECISIONS: Sequence[Callable[[ResolvedPlan], ResolvedPlan]] = (
+    prune_columns,
     bound_ranks,
     divide_windows,
     divide_distinct_counts,

@@ -32,7 +32,7 @@ class _Condition(msgspec.Struct, frozen=True, eq=False):
     call: CallSite
 
 
-def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
+def push_down_filters(plan: ResolvedPlan) -> Node:
     """Filter rows as early as possible, and give the sources their `hints`."""
     all_nodes = topological(plan.root)
     uses = use_counts(all_nodes)
@@ -62,7 +62,7 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
         else:
             result = plan.with_inputs(node, inputs)
         rewritten[node] = _with_filters(plan, result, remaining[node])
-    return replace(plan, root=rewritten[plan.root])
+    return rewritten[plan.root]
 
 
 def _with_filters(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) -> Node:
@@ -72,9 +72,7 @@ def _with_filters(plan: ResolvedPlan, node: Node, conditions: Iterable[_Conditio
     for same_call in by_call.values():
         expression = reduce(operator.and_, (condition.expression for condition in same_call))
         call = replace(same_call[0].call, arguments=str(expression))
-        filtered = nodes.FilterNode(call, (node,), expression)
-        plan.row_schemas[filtered] = plan.row_schemas[node]
-        node = filtered
+        node = plan.add(nodes.FilterNode(call, (node,), expression))
     return node
 
 

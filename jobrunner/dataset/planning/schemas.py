@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -39,6 +40,8 @@ from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Sc
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
+_Node = TypeVar("_Node", bound=Node)
+
 
 class ResolvedPlan(msgspec.Struct, frozen=True):
     """A plan with the schemas of its nodes, and the optimizer's decisions about them."""
@@ -50,13 +53,12 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     needs_fields: bool = False  # Whether the field names of the root are stored, as for `materialize`.
     keeps_sources: bool = False  # Whether each source needs a stage of its own, as for a trial's `limit`.
     used: Mapping[Node, Set[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
-    strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
     # The decisions of `skew.py`.
     rank_bounds: Mapping[Node, int] = {}  # The greatest rank of a window that later filters may keep.
     divided_windows: Mapping[Node, Sequence[WindowNode]] = {}  # With all the windows that each node computes.
     divided_counts: Set[Node] = frozenset()
     unparsed: Mapping[str, pa.DataType] = {}  # CSV columns that stay text until written, with their final types.
-    _pruned: dict[Node, PrunedSource] = {}
+    _pruned: dict[tuple[Node, tuple[str, ...]], PrunedSource] = {}
 
     def is_typed(self, *nodes: Node) -> bool:
         """Return whether these nodes have closed schemas, so that their rows stay in Arrow."""
@@ -70,11 +72,13 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         return edges_of(node, self.row_schemas)
 
     def pruned_source(self, node: Node) -> PrunedSource:
-        """Return the pruned scan of a source with a schema. It is cached, so the node's `columns` must be final."""
+        """Return the scan of a source with a schema, for its used columns and its hints."""
         assert isinstance(node, ReadNode), node
-        if node not in self._pruned:
-            self._pruned[node] = self.scans[node].narrow(self.columns(node), node.hints)
-        return self._pruned[node]
+        columns = self.columns(node)
+        key = (node, tuple(columns))
+        if key not in self._pruned:
+            self._pruned[key] = self.scans[node].narrow(columns, node.hints)
+        return self._pruned[key]
 
     def result_schema(self) -> pa.Schema | None:
         """Return the schema of the root, with the metadata of the columns that are carried to it. Raises SpecError."""
@@ -91,7 +95,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         return self.is_typed(*node.inputs) and not any(EVERY_COLUMN in use.columns for use in node.uses)
 
     def strategy(self, node: JoinNode) -> JoinStrategy:
-        return node.strategy or self.strategies.get(node, "shuffle")
+        return node.strategy or "shuffle"
 
     def shuffles(self, node: Node) -> bool:
         """Return whether a node needs a shuffle, given the strategy of a join."""
@@ -107,6 +111,11 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         """Return the columns that a node with a schema must give, in order."""
         names = self.row_schemas[node].types
         return list(filter(self.used[node].__contains__, names) if node in self.used else names)
+
+    def add(self, node: _Node) -> _Node:
+        """Derive the schema of a new node from those of its inputs, and return the node."""
+        self.row_schemas[node] = node.schema([self.row_schemas[source] for source in node.inputs])
+        return node
 
     def copy(self, node: Node, **changes: object) -> Node:
         """Return a changed copy of a node, which inherits the node's schema and scan."""

@@ -8,8 +8,6 @@ those.
 import dataclasses
 from collections.abc import Iterator, Set
 
-from msgspec.structs import replace
-
 from jobrunner.client.job import Input
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.options import with_hints
@@ -34,14 +32,14 @@ _PARTS_USED_BY: dict[str, UsedPath] = {
 _UNNESTED_PATHS_MAX = 2_000
 
 
-def prune_struct_fields(plan: ResolvedPlan) -> ResolvedPlan:
+def prune_struct_fields(plan: ResolvedPlan) -> Node:
     """Let the sources skip the nested fields that no later node uses."""
     json_sources: dict[Node, Input] = {
         node: node.source for node in reads_of(plan.root) if type(node.source.format) is JsonLines
     }
     has_nested_types = any(data_type.num_fields for scan in plan.scans.values() for data_type in scan.schema.types)
     if not (json_sources or has_nested_types):
-        return plan
+        return plan.root
 
     start = WHOLE if plan.needs_result else set()
     used = trace_back(plan.root, start, lambda edge, paths: _used_in_input(plan, edge, paths), plan.row_schemas)
@@ -62,10 +60,10 @@ def prune_struct_fields(plan: ResolvedPlan) -> ResolvedPlan:
             plan.scans[copy] = plan.scans[node].with_pruned_structs(pruned)
             plan.row_schemas[copy] = RowSchema.closed(plan.scans[copy].schema)
         elif copy is not node and has_nested_types:
-            plan.row_schemas[copy] = copy.schema([plan.row_schemas[source] for source in inputs])
+            plan.add(copy)
         return copy
 
-    return replace(plan, root=rewritten(plan.root, rewrite))
+    return rewritten(plan.root, rewrite)
 
 
 def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[UsedPath]) -> Set[UsedPath]:

@@ -155,8 +155,10 @@ def _check_without_each_rule(pipeline: Pipeline, path: str) -> None:
     """No optimization may change a row, nor even an order that DuckDB cannot predict."""
     dataset = pipeline.dataset(path)
     optimized = dataclasses.replace(pipeline, rows=dataset.collect(inline=True, slots=1), is_ordered=True)
-    for rule in optimizer.RULES:
-        with mock.patch.object(optimizer, "RULES", [other for other in optimizer.RULES if other is not rule]):
+    for rule in (*optimizer.REWRITES, *optimizer.DECISIONS):
+        rewrites = [other for other in optimizer.REWRITES if other is not rule]
+        decisions = [other for other in optimizer.DECISIONS if other is not rule]
+        with mock.patch.multiple(optimizer, REWRITES=rewrites, DECISIONS=decisions):
             try:
                 optimized.check_rows(dataset.collect(inline=True, slots=1))
             except Difference as difference:

@@ -54,7 +54,7 @@ def outcome(dataset):
 def assert_same_without_pruning(dataset):
     pruned = outcome(dataset)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(optimizer, "RULES", [rule for rule in optimizer.RULES if rule is not prune_struct_fields])
+        patch.setattr(optimizer, "REWRITES", [rule for rule in optimizer.REWRITES if rule is not prune_struct_fields])
         assert pruned == outcome(dataset)
 
 

@@ -21,7 +21,7 @@ from jobrunner.dataset.tables import windows
 
 Step = Callable[[jr.Dataset], jr.Dataset]
 
-PLAIN_RULES = [rule for rule in optimizer.RULES if rule.__module__ != skew.__name__]
+PLAIN_DECISIONS = [rule for rule in optimizer.DECISIONS if rule.__module__ != skew.__name__]
 SCHEMA = pa.schema({"id": "int64", "key": "string", "x": "float64", "n": "int64"})
 ROWS = st.tuples(
     st.sampled_from(["hot", "hot", "hot", "", None]),
@@ -153,7 +153,7 @@ def test_divided_plan_equals_plain_plan(tmp_path: Path, step: str, kind: str, ex
         result = STEPS[step](starts.get(start, rows))
 
         divided = result.to_arrow(inline=True, mappers=3, reducers=3)
-        with mock.patch.object(optimizer, "RULES", PLAIN_RULES):
+        with mock.patch.object(optimizer, "DECISIONS", PLAIN_DECISIONS):
             plain = result.to_arrow(inline=True)
         assert (divided.schema, repr(divided.to_pylist())) == (plain.schema, repr(plain.to_pylist()))
 
@@ -171,7 +171,7 @@ def test_divided_distinct_count_compares_values_of_mixed_types(pairs: list[tuple
     result = rows.groupby("key").aggregate(values=jr.CountDistinct("value"), first=jr.First("value"))
 
     divided = result.collect(inline=True, mappers=3, reducers=3)
-    with mock.patch.object(optimizer, "RULES", PLAIN_RULES):
+    with mock.patch.object(optimizer, "DECISIONS", PLAIN_DECISIONS):
         assert repr(divided) == repr(result.collect(inline=True))
 
 

@@ -45,7 +45,7 @@ def test_pruning_changes_no_result(query, tmp_path, monkeypatch):
         pq.write_table(pa.Table.from_pylist(rows), tmp_path / f"{number}.parquet")
     pruned = query(jr.read_parquet(tmp_path)).collect(inline=True)
 
-    monkeypatch.setattr(optimizer, "RULES", [rule for rule in optimizer.RULES if rule is not prune_struct_fields])
+    monkeypatch.setattr(optimizer, "REWRITES", [rule for rule in optimizer.REWRITES if rule is not prune_struct_fields])
     assert pruned == query(jr.read_parquet(tmp_path)).collect(inline=True)
 
 
