@@ -136,4 +136,4 @@ nav:
           - reference/partial-partitions.md
           - reference/locks.md
           - reference/external-locks.md
-  - Development: [contributing.md, architecture.md, tests.md, benchmarks.md, changelog.md, stability.md]
+  - Development: [contributing.md, architecture.md, extending.md, tests.md, benchmarks.md, changelog.md, stability.md]

@@ -72,7 +72,7 @@ def test_introductory_job_matches_example_file() -> None:
     assert [line for line in shown.splitlines() if line not in example and not line.startswith(("def ", '"""'))] == []
 
 
-@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md", "docs/tested.md"])
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md", "docs/extending.md", "docs/tested.md"])
 def test_paths_and_names_in_developer_pages_exist(page: str) -> None:
     text = (ROOT / page).read_text()
     paths = re.findall(r"(?<![\w./])(?:jobrunner|tests|docs|conf|examples|\.ci|\.github)/[\w./-]*[\w/]", text)

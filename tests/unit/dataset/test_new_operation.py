@@ -1,4 +1,4 @@
-"""The recipe "Add a dataset operation" of CONTRIBUTING.md, for an operation that repeats rows."""
+"""The recipe "Add a dataset operation" of docs/extending.md, for an operation that repeats rows."""
 
 import inspect
 from collections.abc import Iterator, Sequence
