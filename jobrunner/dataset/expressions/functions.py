@@ -55,7 +55,7 @@ from jobrunner.support.system.imports import pc
 
 _SHOWN_NAMES = 20
 
-# An operand, the positions of the rows that get its values, and those.
+# One branch of a conditional: its expression, the positions of the rows that take it, and its values for those rows.
 Case = tuple[Expression, Numbers, pa.Array]
 
 # Returns a generator that computes an operand for the rows at some positions.

@@ -35,7 +35,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
 
 
 @pytest.fixture
-def field(shared: Testbed) -> Testbed:
+def testbed(shared: Testbed) -> Testbed:
     return shared.ready(workers=2)
 
 
@@ -51,61 +51,61 @@ def impatient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
 @pytest.mark.ci_cases(
     "commit.setup.before", "commit.attempt.written", "commit.move.one", "commit.replace.moved", "commit.publish.*"
 )
-def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -> None:
+def test_commit_step_is_retried_after_process_kill(testbed: Testbed, point: str) -> None:
     """Every step must be idempotent from any point of interruption, or a kill would lose or duplicate output."""
-    handle = field.submit_armed(point, "kill")
-    field.check(handle)
-    assert field.faults.fired(point)
+    handle = testbed.submit_armed(point, "kill")
+    testbed.check(handle)
+    assert testbed.faults.fired(point)
 
 
 @pytest.mark.parametrize("point", COMMITTING)
 @pytest.mark.ci_cases("commit.sealed", "commit.record.after", "commit.publish.after")
-def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) -> None:
+def test_commit_step_is_retried_after_worker_kill(testbed: Testbed, point: str) -> None:
     """Unlike a process kill, this leaves no agent to report the failure."""
-    handle = field.submit_armed(point, "pause")
-    kill_worker_of(field.cluster, field.faults.wait_paused(point))
-    field.check(handle)
+    handle = testbed.submit_armed(point, "pause")
+    kill_worker_of(testbed.cluster, testbed.faults.wait_paused(point))
+    testbed.check(handle)
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
 @pytest.mark.ci_cases("commit.attempt.synced", "commit.replace.moved", "commit.publish.before")
 def test_zombie_worker_does_not_modify_output(impatient: Testbed, point: str) -> None:
     """A paused worker may resume just before a rename, which must not affect the output."""
-    field = impatient.ready(workers=2)
-    handle = field.submit_armed(point, "pause")
-    slot = field.faults.wait_paused(point)
-    worker = worker_of(field.cluster, slot)
-    stopped = field.cluster.pause(field.cluster.workers[worker])
-    status = field.check(handle)
+    testbed = impatient.ready(workers=2)
+    handle = testbed.submit_armed(point, "pause")
+    slot = testbed.faults.wait_paused(point)
+    worker = worker_of(testbed.cluster, slot)
+    stopped = testbed.cluster.pause(testbed.cluster.workers[worker])
+    status = testbed.check(handle)
     before = names_and_times(Path(status.output))
     # Resume the slot alone first: with its agent still paused, it runs as far as it can.
-    field.cluster.resume([slot])
+    testbed.cluster.resume([slot])
     wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
     assert names_and_times(Path(status.output)) == before
-    field.cluster.resume(stopped)
+    testbed.cluster.resume(stopped)
     wait_until(lambda: not process_state(slot), what="the zombie to exit")
     # A setup that resumed before its first mkdir recreates the staging directory, until its agent learns that the job
     # has ended.
     wait_until(lambda: is_alone(Path(status.output)), what="deletion of the stale staging directory")
     assert names_and_times(Path(status.output)) == before
-    field.check_output(status)
+    testbed.check_output(status)
 
 
 @pytest.mark.parametrize("point", RETRACTING)
 @pytest.mark.parametrize("action", ["kill", "pause"])
-def test_refused_publication_is_retracted_despite_faults(field: Testbed, point: str, action: str) -> None:
+def test_refused_publication_is_retracted_despite_faults(testbed: Testbed, point: str, action: str) -> None:
     """A foreign file at the output path is left untouched, and the job fails instead of hanging."""
-    field.faults.arm(point, action)
-    field.faults.arm("commit.setup.after", "pause")
-    foreign = field.new_output()
-    handle = field.submit(foreign)
-    slot = field.faults.wait_paused("commit.setup.after")
+    testbed.faults.arm(point, action)
+    testbed.faults.arm("commit.setup.after", "pause")
+    foreign = testbed.new_output()
+    handle = testbed.submit(foreign)
+    slot = testbed.faults.wait_paused("commit.setup.after")
     foreign.write_text("mine")
     end_stopped([slot])
     if action == "pause":
-        kill_worker_of(field.cluster, field.faults.wait_paused(point))
+        kill_worker_of(testbed.cluster, testbed.faults.wait_paused(point))
     status = handle.ended(120, cleanup=True)
-    assert field.faults.fired(point)
+    assert testbed.faults.fired(point)
     assert status.state == JobState.FAILED and status.error is not None
     assert str(foreign) in status.error.message
     assert foreign.read_text() == "mine"
@@ -118,44 +118,44 @@ MASTER_POINTS = [name for name in NAMES if name.startswith("master.") and name !
 
 @pytest.mark.parametrize("point", MASTER_POINTS)
 @pytest.mark.ci_cases("master.submit.*", "master.seal.*", "master.commit.*")
-def test_decision_survives_leader_kill(field: Testbed, point: str) -> None:
+def test_decision_survives_leader_kill(testbed: Testbed, point: str) -> None:
     """An applied entry is replicated, so the other masters continue from it without redoing work."""
-    field.faults.arm(point, "kill")
-    handle = field.submit()
+    testbed.faults.arm(point, "kill")
+    handle = testbed.submit()
     status = handle.ended(120, cleanup=True)
     # The corruption check is periodic, so it may fire after the job ends.
-    field.faults.wait_fired(point)
-    field.check_output(status)
+    testbed.faults.wait_fired(point)
+    testbed.check_output(status)
     assert_nothing_was_redone(status)
 
 
 @pytest.mark.parametrize("point", ["master.seal.applied", "master.commit.applied"])
-def test_leader_paused_at_decision_is_fenced_after_resuming(field: Testbed, point: str) -> None:
+def test_leader_paused_at_decision_is_fenced_after_resuming(testbed: Testbed, point: str) -> None:
     """The old leader resumes between applying an entry and announcing it, so its messages carry a stale epoch."""
-    field.faults.arm(point, "pause")
-    handle = field.submit()
-    leader = field.faults.wait_paused(point)
-    status = field.check(handle)
+    testbed.faults.arm(point, "pause")
+    handle = testbed.submit()
+    leader = testbed.faults.wait_paused(point)
+    status = testbed.check(handle)
     end_stopped([leader])
-    make_ready(field.cluster)
-    field.check_output(handle.status())
+    make_ready(testbed.cluster)
+    testbed.check_output(handle.status())
     assert_nothing_was_redone(status)
 
 
-def test_killing_worker_and_leader_during_publication_leaves_one_output(field: Testbed) -> None:
+def test_killing_worker_and_leader_during_publication_leaves_one_output(testbed: Testbed) -> None:
     """Both die between the rename and the report. Their successors find the publication complete."""
-    handle = field.submit_armed("commit.publish.after", "pause")
-    slot = field.faults.wait_paused("commit.publish.after")
-    field.cluster.kill_leader()
-    kill_worker_of(field.cluster, slot)
-    field.check(handle)
+    handle = testbed.submit_armed("commit.publish.after", "pause")
+    slot = testbed.faults.wait_paused("commit.publish.after")
+    testbed.cluster.kill_leader()
+    kill_worker_of(testbed.cluster, slot)
+    testbed.check(handle)
 
 
-def test_python_reducer_uses_same_commit_path(field: Testbed) -> None:
+def test_python_reducer_uses_same_commit_path(testbed: Testbed) -> None:
     """The cases above use a vectorized reducer. A Python reducer passes through the same failpoints."""
-    field.faults.arm("commit.attempt.written", "kill")
-    field.check(field.submit(job=slow_reduce, reducers=2))
-    assert field.faults.fired("commit.attempt.written")
+    testbed.faults.arm("commit.attempt.written", "kill")
+    testbed.check(testbed.submit(job=slow_reduce, reducers=2))
+    assert testbed.faults.fired("commit.attempt.written")
 
 
 def is_alone(output: Path) -> bool:

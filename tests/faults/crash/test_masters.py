@@ -43,7 +43,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]
 
 
 @pytest.fixture
-def field(shared: Testbed) -> Testbed:
+def testbed(shared: Testbed) -> Testbed:
     return shared.ready()
 
 
@@ -119,15 +119,15 @@ def test_paused_leader_is_replaced_and_loses_no_attempt(patient: Testbed) -> Non
 
 
 @pytest.mark.extended
-def test_leader_that_resumes_after_every_lease_expires_no_session(field: Testbed) -> None:
-    leader = field.cluster.leader().id
-    with paused(field.cluster, leader):
+def test_leader_that_resumes_after_every_lease_expires_no_session(testbed: Testbed) -> None:
+    leader = testbed.cluster.leader().id
+    with paused(testbed.cluster, leader):
         time.sleep(TTL_S + 0.5)
-        assert field.cluster.leader().id != leader
-        ended_before = count_commands(field.cluster, EndSession)
-    make_ready(field.cluster)
-    assert count_commands(field.cluster, EndSession) == ended_before, "a worker session expired"
-    field.check(field.submit_slow())
+        assert testbed.cluster.leader().id != leader
+        ended_before = count_commands(testbed.cluster, EndSession)
+    make_ready(testbed.cluster)
+    assert count_commands(testbed.cluster, EndSession) == ended_before, "a worker session expired"
+    testbed.check(testbed.submit_slow())
 
 
 @pytest.mark.extended
@@ -161,14 +161,14 @@ def test_pausing_all_masters_loses_no_attempt(patient: Testbed) -> None:
     assert_nothing_was_redone(status)
 
 
-def test_pausing_all_masters_expires_no_lease(field: Testbed) -> None:
+def test_pausing_all_masters_expires_no_lease(testbed: Testbed) -> None:
     """This models a suspended host: leases must not run down while no master can receive heartbeats."""
-    ended_before = count_commands(field.cluster, EndSession)
-    with paused(field.cluster, 0, 1, 2):
+    ended_before = count_commands(testbed.cluster, EndSession)
+    with paused(testbed.cluster, 0, 1, 2):
         time.sleep(TTL_S + 1)
-    make_ready(field.cluster)
-    assert count_commands(field.cluster, EndSession) == ended_before
-    field.check(field.submit_slow())
+    make_ready(testbed.cluster)
+    assert count_commands(testbed.cluster, EndSession) == ended_before
+    testbed.check(testbed.submit_slow())
 
 
 # --- quorum loss ------------------------------------------------------------------------------------------------------
@@ -176,21 +176,21 @@ def test_pausing_all_masters_expires_no_lease(field: Testbed) -> None:
 
 @pytest.mark.parametrize("left", ["leader", "follower"])
 @pytest.mark.ci_cases("raft-leader")
-def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(field: Testbed, left: str) -> None:
+def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(testbed: Testbed, left: str) -> None:
     """A decision by a minority could conflict with that of the returning majority."""
-    handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
-    leader = field.cluster.leader().id
+    handle = testbed.submit_until("map", map_s=0.3, reduce_s=0.3)
+    leader = testbed.cluster.leader().id
     survivor = leader if left == "leader" else (leader + 1) % 3
     output = Path(handle.status().output)
     for master_id in {0, 1, 2} - {survivor}:
-        field.cluster.kill_master(master_id)
-    field.open_gate(handle)
-    before = settled_commit_index(field.cluster, survivor)
+        testbed.cluster.kill_master(master_id)
+    testbed.open_gate(handle)
+    before = settled_commit_index(testbed.cluster, survivor)
     time.sleep(TTL_S)
-    assert commit_index(field.cluster, survivor) == before
+    assert commit_index(testbed.cluster, survivor) == before
     assert not output.exists()
-    make_ready(field.cluster)
-    status = field.check(handle)
+    make_ready(testbed.cluster)
+    status = testbed.check(handle)
     assert_no_worker_was_lost(status)
     assert_nothing_was_redone(status)
 
@@ -303,13 +303,13 @@ class Embedded:
 
 
 @contextmanager
-def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
-    output = field.new_output()
+def embedded_run(testbed: Testbed, **params: float) -> Iterator[Embedded]:
+    output = testbed.new_output()
     temporary, gate = output.with_name("tmp"), output.with_name("gate")
     temporary.mkdir()
-    words = ["run", f"{JOBS}:slow_reduce", str(field.text.directory), "--output", str(output), "--slots", "2",
+    words = ["run", f"{JOBS}:slow_reduce", str(testbed.text.directory), "--output", str(output), "--slots", "2",
              "--set", "input.split_files_max=1", "--set", f"session.ttl_ms={int(1000 * TTL_S)}",
-             "--set", f"cluster.consensus={field.cluster._cluster.file.consensus}",
+             "--set", f"cluster.consensus={testbed.cluster._cluster.file.consensus}",
              "--param", f"reduce_gate={gate}"]  # fmt: skip
     for name, value in params.items():
         words += ["--param", f"{name}={value}"]
@@ -328,9 +328,9 @@ def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTSTP, pytest.param(signal.SIGSTOP, marks=pytest.mark.extended)])
-def test_embedded_run_continues_after_ctrl_z_and_fg(field: Testbed, number: signal.Signals) -> None:
+def test_embedded_run_continues_after_ctrl_z_and_fg(testbed: Testbed, number: signal.Signals) -> None:
     """All processes pause together for longer than a lease. No worker is lost and no task reruns."""
-    with embedded_run(field, map_s=0.1) as run:
+    with embedded_run(testbed, map_s=0.1) as run:
         run.wait_running()
         os.killpg(run.process.pid, number)
         wait_until(lambda: os.waitid(os.P_PID, run.process.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT))
@@ -339,14 +339,14 @@ def test_embedded_run_continues_after_ctrl_z_and_fg(field: Testbed, number: sign
         run.gate.touch()
         out, err = run.end()
         assert run.process.returncode == 0, (out, err)
-        assert read_counts(run.output) == field.text.counts
+        assert read_counts(run.output) == testbed.text.counts
         check_no_temporary_files(run.output)
         assert not list(run.temporary.iterdir())
 
 
-def test_ctrl_c_terminates_embedded_run_cleanly(field: Testbed) -> None:
+def test_ctrl_c_terminates_embedded_run_cleanly(testbed: Testbed) -> None:
     """It exits with 130 and leaves no output or process. Its directory is deleted or reported."""
-    with embedded_run(field, map_s=0.5) as run:
+    with embedded_run(testbed, map_s=0.5) as run:
         pids = run.wait_running()
         os.killpg(run.process.pid, signal.SIGINT)
         out, err = run.end()
@@ -362,33 +362,33 @@ def test_ctrl_c_terminates_embedded_run_cleanly(field: Testbed) -> None:
 
 
 @pytest.fixture
-def proxy(field: Testbed) -> Iterator[Proxy]:
-    made = Proxy([master.address for master in field.cluster.masters])
+def proxy(testbed: Testbed) -> Iterator[Proxy]:
+    made = Proxy([master.address for master in testbed.cluster.masters])
     yield made
     made.close()
 
 
-def test_worker_partitioned_from_masters_publishes_nothing(field: Testbed, proxy: Proxy) -> None:
+def test_worker_partitioned_from_masters_publishes_nothing(testbed: Testbed, proxy: Proxy) -> None:
     """The worker can still finish attempts and write to shared storage, but its files count only once sealed."""
-    with worker_behind(proxy, field.cluster) as process, only_worker(field.cluster, process.pid):
-        handle = field.submit_until("reduce", reduce_s=1.0)
+    with worker_behind(proxy, testbed.cluster) as process, only_worker(testbed.cluster, process.pid):
+        handle = testbed.submit_until("reduce", reduce_s=1.0)
 
         def reduces_there() -> set[str]:
-            worker = next(worker for worker in field.cluster.status().workers if worker.pid == process.pid)
+            worker = next(worker for worker in testbed.cluster.status().workers if worker.pid == process.pid)
             running = [one for one in handle.attempts() if one.state == "running" and one.worker_id == worker.id]
             return {str(one.attempt) for one in running if one.attempt.stage == "reduce" and one.began_ms is not None}
 
         wait_until(reduces_there, what="a reduce behind the proxy")
         theirs = reduces_there()
         proxy.cut()
-        resume_all(field.cluster)
-        status = field.check(handle)
-        assert worker_state(field.cluster, process.pid) == "lost"
+        resume_all(testbed.cluster)
+        status = testbed.check(handle)
+        assert worker_state(testbed.cluster, process.pid) == "lost"
         sealed = {str(a.attempt) for a in handle.attempts() if a.state == "done" and a.attempt.stage == "reduce"}
         assert sealed and not theirs & sealed
         # It is either still running or idle by now.
         time.sleep(1.0)
         proxy.heal()
-        wait_until(lambda: worker_state(field.cluster, process.pid) == "live", what="its next session")
-        check_output(field.cluster, status, field.text)
-        field.check(field.submit_slow())
+        wait_until(lambda: worker_state(testbed.cluster, process.pid) == "live", what="its next session")
+        check_output(testbed.cluster, status, testbed.text)
+        testbed.check(testbed.submit_slow())

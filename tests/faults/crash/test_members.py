@@ -44,7 +44,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]
 
 
 @pytest.fixture
-def field(shared: Testbed) -> Testbed:
+def testbed(shared: Testbed) -> Testbed:
     shared.ready()
     assert len(shared.cluster.masters) == 3
     return shared
@@ -58,26 +58,26 @@ def roles(cluster: LocalCluster) -> list[str]:
     return sorted(master.role for master in cluster.status().masters)
 
 
-def test_lost_leader_is_replaced_while_job_runs(field: Testbed) -> None:
+def test_lost_leader_is_replaced_while_job_runs(testbed: Testbed) -> None:
     """Its disk is lost too. The replacement is a full voter, so the group survives losing another original master."""
-    cluster = field.cluster
-    handle = field.submit_until("reduce")
+    cluster = testbed.cluster
+    handle = testbed.submit_until("reduce")
     lost = cluster.kill_leader()
     shutil.rmtree(cluster.directory / f"master-{lost}")
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
     assert f"masters add --replace {lost}" in text
     assert "is removed" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
-    assert roles(field.cluster) == ["follower", "follower", "leader"]
+    assert roles(testbed.cluster) == ["follower", "follower", "leader"]
     other = next(master.id for master in cluster.status().masters if master.id != lost)
     cluster.kill_master(other)
-    field.check(handle)
+    testbed.check(handle)
     assert "nothing to replace" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
 
 
-def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
+def test_corrupt_log_is_rejected_and_master_is_replaced(testbed: Testbed) -> None:
     """The master exits with 5, reporting file and offset. The others continue, and the suggested remedy works."""
-    cluster, master_id = field.cluster, a_follower(field.cluster).id
-    handle = field.submit_until("reduce")
+    cluster, master_id = testbed.cluster, a_follower(testbed.cluster).id
+    handle = testbed.submit_until("reduce")
     cluster.kill_master(master_id)
     segment = cluster.directory / f"master-{master_id}" / "00000001.log"
     data = bytearray(segment.read_bytes())
@@ -86,51 +86,51 @@ def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
     segment.write_bytes(data)
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
     assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {master_id}" in text
-    assert roles(field.cluster) == ["down", "follower", "leader"]
+    assert roles(testbed.cluster) == ["down", "follower", "leader"]
     jobrunner(cluster.directory, "masters", "add", "--replace", str(master_id))
-    field.check(handle)
-    assert roles(field.cluster) == ["follower", "follower", "leader"]
+    testbed.check(handle)
+    assert roles(testbed.cluster) == ["follower", "follower", "leader"]
 
 
-def test_resumed_removed_master_does_not_disrupt_group(field: Testbed) -> None:
+def test_resumed_removed_master_does_not_disrupt_group(testbed: Testbed) -> None:
     """It was paused during its removal and still considers itself one of three."""
-    cluster, info = field.cluster, a_follower(field.cluster)
+    cluster, info = testbed.cluster, a_follower(testbed.cluster)
     daemon = cluster._cluster.master(info.id)
     pids = cluster.pause(daemon)
     cluster.client.remove_master(info.member)
     cluster.client.remove_master(info.member)  # A retry, as after a lost response.
-    handle = field.submit_until("reduce")
+    handle = testbed.submit_until("reduce")
     epoch = cluster.status().epoch
     cluster.resume(pids)
     wait_until(lambda: not daemon.alive, what="the removed master to exit")
-    field.check(handle)
+    testbed.check(handle)
     assert cluster.status().epoch == epoch
     log = (cluster.directory / f"master-{info.id}" / "master.log").read_text()
     assert "was removed from the group" in log
     jobrunner(cluster.directory, "masters", "remove", str(info.id))  # Deletes its entry and directory.
     assert not (cluster.directory / f"master-{info.id}").exists()
     jobrunner(cluster.directory, "masters", "add", "--id", str(info.id))
-    assert roles(field.cluster) == ["follower", "follower", "leader"]
+    assert roles(testbed.cluster) == ["follower", "follower", "leader"]
 
 
-def test_leader_can_be_removed_and_new_master_added(field: Testbed) -> None:
+def test_leader_can_be_removed_and_new_master_added(testbed: Testbed) -> None:
     """Leadership moves before the response. Clients and workers discover an address they were not configured with."""
-    cluster = field.cluster
-    handle = field.submit_until("reduce")
+    cluster = testbed.cluster
+    handle = testbed.submit_until("reduce")
     lost = cluster.leader()
     jobrunner(cluster.directory, "masters", "remove", str(lost.id))
     assert lost.member not in {master.member for master in cluster.status().masters}
     jobrunner(cluster.directory, "masters", "add")
     # Repeating it is a no-op.
     jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))
-    assert roles(field.cluster) == ["follower", "follower", "leader"]
-    field.check(handle)
+    assert roles(testbed.cluster) == ["follower", "follower", "leader"]
+    testbed.check(handle)
     assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
 
 
-def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
+def test_removal_that_would_break_quorum_is_rejected(testbed: Testbed) -> None:
     """A change that cannot be committed would leave the group permanently unavailable."""
-    cluster, info = field.cluster, a_follower(field.cluster)
+    cluster, info = testbed.cluster, a_follower(testbed.cluster)
     dead = next(m for m in cluster.status().masters if m.role == "follower" and m.id != info.id)
     cluster.kill_master(dead.id)
     with pytest.raises(MemberRefused):
@@ -138,9 +138,9 @@ def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
     assert cluster.client.jobs() is not None
 
 
-def test_learner_that_is_down_does_not_break_status(field: Testbed) -> None:
+def test_learner_that_is_down_does_not_break_status(testbed: Testbed) -> None:
     """It is not a voter."""
-    cluster, learner = field.cluster, "f" * 32
+    cluster, learner = testbed.cluster, "f" * 32
     cluster.client._connection.call(AddMaster(7, learner, "127.0.0.1:1"), MasterList)
     try:
         info = cluster.status()

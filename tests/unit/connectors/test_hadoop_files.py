@@ -21,19 +21,19 @@ LONG = [" ".join(str(number % 977) for number in range(100_000)) + " ", "end"]
 PAIRS = [("a", -1), ("café", 1 << 30), ("x" * 300, 7)]
 
 
-def read(path: Path, shape: InputFormat, chunk_bytes: int = 1 << 30) -> list[Any]:
+def read(path: Path, format: InputFormat, chunk_bytes: int = 1 << 30) -> list[Any]:
     """Return a file's records, asserting that reading in batches yields the same."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
-    words = InputPlan(shape, errors="surrogateescape", line_bytes_max=1 << 20)
+    plan = InputPlan(format, errors="surrogateescape", line_bytes_max=1 << 20)
     starts = range(0, found.st_size, chunk_bytes)
     ranges = [FileRange(0, start, min(chunk_bytes, found.st_size - start)) for start in starts]
     records = [
-        record for file_range in ranges for some in record_lists(words, files, [file_range], {}) for record in some
+        record for file_range in ranges for some in record_lists(plan, files, [file_range], {}) for record in some
     ]
-    batches = [batch for file_range in ranges for batch in record_batches(words, files, [file_range], {})]
+    batches = [batch for file_range in ranges for batch in record_batches(plan, files, [file_range], {})]
     rows = [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
-    assert rows == (records if isinstance(shape, SequenceFile) else [(record,) for record in records])
+    assert rows == (records if isinstance(format, SequenceFile) else [(record,) for record in records])
     return records
 
 

@@ -399,21 +399,21 @@ def _row(number: int) -> Iterator[dict[str, int]]:
     yield {"n": number}
 
 
-def _submit(field: Testbed, db: Db, table: str = "t") -> jr.JobHandle:
+def _submit(testbed: Testbed, db: Db, table: str = "t") -> jr.JobHandle:
     job = jr.Job(map=_row, output_format=jr.Database(db.url, mode="append"))
-    return field.cluster.client.submit(job, items=range(10), mappers=2, output=table)
+    return testbed.cluster.client.submit(job, items=range(10), mappers=2, output=table)
 
 
 @pytest.mark.extended
 def test_two_jobs_survive_a_kill_at_every_step(cluster: Testbed, db: Db) -> None:
-    field = cluster.ready(workers=2)
+    testbed = cluster.ready(workers=2)
     points = ["database.attempt.written", "database.publish.inserting", "database.publish.after"]
     points.append("database.cleanup.settled")
     for point in points:
-        field.faults.arm(point, "kill")
-    for handle in [_submit(field, db, table) for table in ("t", "other")]:
+        testbed.faults.arm(point, "kill")
+    for handle in [_submit(testbed, db, table) for table in ("t", "other")]:
         assert handle.ended(120, cleanup=True).report.rows_inserted == 10
-    assert all(map(field.faults.fired, points))
+    assert all(map(testbed.faults.fired, points))
     assert db.run("SELECT n FROM t") == db.run("SELECT n FROM other") == [(n,) for n in range(10)]
     assert db.leftovers() == []
 
@@ -421,15 +421,15 @@ def test_two_jobs_survive_a_kill_at_every_step(cluster: Testbed, db: Db) -> None
 @only_postgresql
 @pytest.mark.extended
 def test_job_goes_on_without_a_worker_that_is_paused_in_its_transaction(cluster: Testbed, db: Db) -> None:
-    field = cluster.ready(workers=2)
-    field.faults.arm("database.publish.before", "pause")
-    handle = _submit(field, db)
-    slot = field.faults.wait_paused("database.publish.before")
-    stopped = field.cluster.pause(field.cluster.workers[worker_of(field.cluster, slot)])
+    testbed = cluster.ready(workers=2)
+    testbed.faults.arm("database.publish.before", "pause")
+    handle = _submit(testbed, db)
+    slot = testbed.faults.wait_paused("database.publish.before")
+    stopped = testbed.cluster.pause(testbed.cluster.workers[worker_of(testbed.cluster, slot)])
     try:
         assert handle.ended(120, cleanup=True).report.rows_inserted == 10
     finally:
-        field.cluster.resume(stopped)
+        testbed.cluster.resume(stopped)
     wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
     assert db.run("SELECT count(*) FROM t") == [(10,)] and db.leftovers() == []
 
