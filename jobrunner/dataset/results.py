@@ -50,6 +50,7 @@ from jobrunner.dataset.local_execution import (
 )
 from jobrunner.dataset.materialized import RecordDecoder, decode_batches, stored_fields
 from jobrunner.dataset.nodes import (
+    AggregateNode,
     DecodeNode,
     LimitNode,
     ReadNode,
@@ -166,7 +167,9 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     urls = [node.source.urls for node in reads_of(root)]
     inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
     starts_without_function = any(not source.inputs for source in inputs)
-    if starts_without_function and any(type(format) is JsonLines for format in formats):
+    has_records = not all(map(may_know_columns, formats)) or any(node.functions for node in topological(root))
+    may_aggregate_records = has_records and any(isinstance(node, AggregateNode) for node in topological(root))
+    if may_aggregate_records or (starts_without_function and any(type(format) is JsonLines for format in formats)):
         preload.append("jobrunner.dataset.records.column_folding")
     if any(may_know_columns(format) for format in formats):
         preload.append("jobrunner.data.formats.projection")

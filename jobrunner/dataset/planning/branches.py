@@ -38,7 +38,6 @@ from jobrunner.dataset.operators import (
 from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.records.columns import ChunksToOutput, CopyRecords, Projector
 from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
-from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.known_types import ToKnownTypes
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -69,7 +68,6 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     partition: TotalOrder | Callable[[bytes, int], int] | None = None
     tasks: int = 0  # 0 means the run's number of reducers.
-    combine: object = None
     sort_values: bool = False
     keeps_order: bool = False  # The parents have partitioned their batches by range, so they must not be regrouped.
     is_spread: bool = False
@@ -509,7 +507,7 @@ def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:
         if needs_own_task or isinstance(operator, ToOutput | ToLines | ChunksToOutput | EncodeRecords | ToKnownTypes):
             break
         extracts_fields = operator.takes != "batches" and operator.gives != "records"
-        if operator.functions or extracts_fields or isinstance(operator, ToCount | Project):
+        if operator.functions or extracts_fields or isinstance(operator, ToCount):
             end = position + 1
     return tuple(operators[:end])
 

@@ -1,4 +1,4 @@
-"""Plans sort, distinct, join, window functions and some aggregates for records that have no schema.
+"""Plans sort, distinct, join, window functions and aggregates for records that have no schema.
 
 The records are first *packed* into Arrow batches, beside their encoded keys. The operators for rows with a schema can
 then process them, and give them the same order. See `records/transport.py`.
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import HIDDEN_PREFIX, JoinSpec, Key, Node, edges_of, keeps_unmatched
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
@@ -20,9 +21,8 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner, with_read_steps
 from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches, divisible_shuffle
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.column_folding import FinishColumns, FoldColumns, MergeColumns
-from jobrunner.dataset.records.distinct_counts import FinishPackedGroups, PackGroups, counted_schema, value_grouping
-from jobrunner.dataset.records.grouping import aggregation_operators
+from jobrunner.dataset.records.column_folding import Aggregation, CountsAsStates, FoldColumns, FoldRecords, MergeColumns
+from jobrunner.dataset.records.folds import aggregate_fields
 from jobrunner.dataset.records.joins import ProbeChunks, UnpackJoined, packed_join
 from jobrunner.dataset.records.transport import (
     ORDER,
@@ -40,7 +40,7 @@ from jobrunner.dataset.records.transport import (
     packed_window_operator,
 )
 from jobrunner.dataset.tables.aggregation import ByKeyAndValue, CountValues, FoldRows, GroupingSpec, MergeGroups
-from jobrunner.dataset.tables.columns import RowsWhere, Widen
+from jobrunner.dataset.tables.columns import RowsWhere
 from jobrunner.dataset.tables.exchange import KEY, AddPositions, ByHash, ByJoinKey, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey
@@ -69,8 +69,6 @@ class PackedPlanner:
                 return [self._sort(node, *inputs)]
             case nodes.DistinctNode():
                 return [self._distinct(node, *inputs, is_ordered=is_ordered)]
-            case nodes.AggregateNode() if node in self._plan.divided_counts:
-                return [self._divided_counts(node, *inputs, is_ordered=is_ordered)]
             case nodes.AggregateNode():
                 return [self._aggregate(node, *inputs, is_ordered=is_ordered)]
             case nodes.WindowNode():
@@ -143,35 +141,26 @@ class PackedPlanner:
         return self._with_summary(node, branch, summary, Unpack)
 
     def _aggregate(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
-        project, aggregation, _ = aggregation_operators(node.key, node.reducers)
-        results = aggregation.results
-        fold = self._records.with_numbered_keys(
-            FoldColumns(node.key, project.inputs or Key("aggregate"), results), node
-        )
-        folded = [
-            with_read_steps(branch, fold.key, fold.inputs).then(fold, node.call)
-            for branch in self._stages.limit_fan_in(branches)
-        ]
+        inputs, results = aggregate_fields(node.reducers)
+        aggregation = Aggregation.of(node.key, results, divides_counts=node in self._plan.divided_counts)
+        fold = self._records.with_numbered_keys(FoldColumns(node.key, inputs, aggregation), node)
+        folded = [self._folded(node, branch, fold) for branch in self._stages.limit_fan_in(branches)]
 
-        branch = self._by_key(node, folded, is_ordered=is_ordered)
-        branch = branch.then(Sort((SortKey(KEY),))).then(MergeColumns(results, node.key.is_tuple))
-        return branch.then(FinishColumns(results, node.key.names), node.call)
+        counts = [SortKey(state.name) for _, state in aggregation.states_of("distinct")]
+        if counts:
+            grouping = aggregation.value_grouping
+            by_value = Branch(parents=self._stages.close_all(folded, ByKeyAndValue(grouping)), shuffle=ShuffleOptions())
+            counted = by_value.then(CountValues(grouping), replace(node.call, step="values"))
+            folded = [counted.then(CountsAsStates(aggregation))]
 
-    def _divided_counts(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
-        mark_depth = self._records.types.mark_depth(node)
-        project, aggregation, finish = aggregation_operators(node.key, node.reducers, mark_depth=mark_depth)
-        pairs = self._records.as_pairs(node, branches, project, combine=aggregation)
-        packed = [branch.then(PackGroups(aggregation)) for branch in pairs]
+        groups = self._by_key(node, folded, is_ordered=is_ordered).then(Sort((SortKey(KEY), *counts)))
+        return groups.then(MergeColumns(aggregation), node.call)
 
-        grouping = value_grouping(aggregation)
-        by_value = Branch(parents=self._stages.close_all(packed, ByKeyAndValue(grouping)), shuffle=ShuffleOptions())
-        counted = by_value.then(CountValues(grouping), replace(node.call, step="values"))
-
-        schema = counted_schema(aggregation)
-        groups = self._by_key(node, [counted.then(Widen(schema, "aggregate"))], is_ordered=is_ordered)
-        # The counts of a group precede its pickles, which keep their order.
-        sort_keys = tuple(SortKey(name, nulls_last=True) for name in schema.names[:-1])
-        return groups.then(Sort(sort_keys)).then(FinishPackedGroups(finish), node.call)
+    def _folded(self, node: nodes.AggregateNode, branch: Branch, fold: FoldColumns) -> Branch:
+        branch = with_read_steps(branch, fold.key, fold.inputs)
+        if EVERY_COLUMN in node.uses[0].columns or (branch.gives_single_records and not node.expressions):
+            return branch.then(FoldRecords(fold.key, fold.inputs, fold.aggregation), node.call)
+        return self._records.in_chunks(branch, self._records.used_fields(*node.inputs)).then(fold, node.call)
 
     def _by_key(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
         """Bring the partial results of each group to one task. With `is_ordered`, the tasks get ascending keys."""

@@ -35,7 +35,6 @@ from jobrunner.dataset.expressions.tree import (
     substitute,
 )
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Ungroup
 from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, Projection, edges_of, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Spread, Stages, spread_branch
@@ -46,6 +45,7 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.records.field_notes import SendFields
+from jobrunner.dataset.records.folds import unchanged
 from jobrunner.dataset.records.known_types import FilterMarkedRows
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
@@ -110,24 +110,12 @@ class RecordPlanner:
                 return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
             case nodes.SortNode() | nodes.DistinctNode() | nodes.JoinNode() | nodes.WindowNode():
                 return self._compile_packed(node, inputs, is_ordered)
-            case nodes.AggregateNode() if self._can_fold_columns(node, inputs[0]):
-                return self._compile_packed(node, inputs, is_ordered)
-            case nodes.AggregateNode() if not self._plan.is_typed(node):
-                return [self._with_result_types(node, self._shuffle(node, inputs[0], is_ordered=is_ordered))]
-        if not node.uses[0].shuffles:
-            return self.narrow(node, inputs[0])
-        return [self._shuffle(node, inputs[0], is_ordered=is_ordered)]
-
-    def _can_fold_columns(self, node: nodes.AggregateNode, branches: Branches) -> bool:
-        """Return whether an aggregate is one for `records/column_folding.py`."""
-        names_fields = bool(node.key.fields) and EVERY_COLUMN not in node.uses[0].columns and not node.functions
-        has_types = self._plan.is_typed(node) or self.types.mark_depth(node) or self.types.mark_depth(*node.inputs)
-        if not names_fields or has_types or not all(branch.gives_parsed_json for branch in branches):
-            return False
-
-        from jobrunner.dataset.records.column_folding import can_fold_columns  # Lazy, because it imports pyarrow.
-
-        return all(map(can_fold_columns, node.reducers.values()))
+            case nodes.AggregateNode():
+                (branch,) = self._compile_packed(node, inputs, is_ordered)
+                return [branch if self._plan.is_typed(node) else self._with_result_types(node, branch)]
+            case nodes.MapGroupsNode():
+                return [self._map_groups(node, inputs[0], is_ordered=is_ordered)]
+        return self.narrow(node, inputs[0])
 
     def read(self, node: nodes.ReadNode) -> Branch:
         source = node.source
@@ -242,37 +230,22 @@ class RecordPlanner:
                 holder = replace(holder, **{name: key})
         return holder
 
-    def _shuffle(self, node: Node, branches: Branches, *, is_ordered: bool) -> Branch:
-        if node in self._plan.divided_counts:
-            (branch,) = self._compile_packed(node, [branches], is_ordered)
-            return branch
+    def _map_groups(self, node: nodes.MapGroupsNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        """Shuffle pairs of a key and a record, so that a function can stream a group of any size."""
+        by_key: grouping.Keyed = grouping.ByKey(node.key)
+        if node.order is not None:
+            by_key = grouping.ByKeyThenOrder(node.key, node.order, node.descending)
+        by_key = self.with_numbered_keys(by_key, node)
 
-        mark_depth = self.types.mark_depth(node)
-        map_side, shuffle, reduce_side = _shuffle_steps(node, self._plan, is_ordered=is_ordered, mark_depth=mark_depth)
+        shuffle = ShuffleOptions(partition=TotalOrder() if is_ordered else None, sort_values=node.order is not None)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             # A single task needs no sampling to order its keys.
             shuffle = replace(shuffle, partition=None, tasks=1)
-        senders = self.as_pairs(node, branches, map_side, combine=shuffle.combine)
-        return Branch(parents=tuple(map(self._stages.close, senders)), shuffle=shuffle).then(reduce_side, node.call)
 
-    def as_pairs(self, node: Node, branches: Branches, map_side: Operator, *, combine: object) -> Branches:
-        """Append `map_side`, which gives each record its key, or an equivalent that is faster for the branch."""
-        map_side = self.with_numbered_keys(map_side, node)
-        senders = []
-        branches = self._stages.limit_fan_in(branches)
-        for position, branch in enumerate(branches):
-            branch = with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, Key)))
-            last = map_side.for_branch(position)
-            needs_chunks = node.expressions or not branch.gives_single_records
-            if isinstance(last, grouping.Project) and EVERY_COLUMN not in node.uses[0].columns and needs_chunks:
-                branch = self.in_chunks(branch, self.used_fields(*node.inputs))
-                assert isinstance(combine, grouping.Aggregation)
-                last = grouping.FoldChunks(last.key, last.inputs, combine)
-            if isinstance(combine, grouping.Aggregation) and combine.may_add_arrays:
-                branch = branch.then(last, node.call)
-                last = grouping.AddArrays(combine)
-            senders.append(branch.ending_with(last, node.call))
-        return senders
+        keys = [key for key in asdict(by_key).values() if isinstance(key, Key)]
+        senders = [with_read_steps(branch, *keys) for branch in self._stages.limit_fan_in(branches)]
+        parents = self._stages.close_all(senders, by_key, node.call)
+        return Branch(parents=parents, shuffle=shuffle).then(group_caller(node, self._plan), node.call)
 
     def _with_result_types(self, node: nodes.AggregateNode, branch: Branch) -> Branch:
         """Convert the results of aggregates to their declared types, in rows that have no schema to do so."""
@@ -281,7 +254,7 @@ class RecordPlanner:
             if reducer.result_type is not None:
                 options = {"type": parse_type(name, reducer.result_type)}
                 shown = type(reducer).__name__
-                converted[name] = FunctionCall("apply", (Column(name),), options, grouping.unchanged, shown)
+                converted[name] = FunctionCall("apply", (Column(name),), options, unchanged, shown)
 
         if not converted:
             return branch
@@ -356,24 +329,6 @@ def with_read_steps(branch: Branch, *keys: Key) -> Branch:
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
     return branch
-
-
-def _shuffle_steps(
-    node: Node, plan: ResolvedPlan, *, is_ordered: bool, mark_depth: int
-) -> tuple[Operator, ShuffleOptions, Operator]:
-    """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
-    by_key = ShuffleOptions(partition=TotalOrder() if is_ordered else None)
-    match node:
-        case nodes.MapGroupsNode(order=Key() as order):
-            by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
-            return by_order, replace(by_key, sort_values=True), group_caller(node, plan)
-        case nodes.MapGroupsNode():
-            return grouping.ByKey(node.key), by_key, group_caller(node, plan)
-    assert isinstance(node, nodes.AggregateNode), node
-    map_side, aggregation, reduce_side = grouping.aggregation_operators(node.key, node.reducers, mark_depth=mark_depth)
-    if not node.key.names:
-        return map_side, ShuffleOptions(tasks=1, combine=aggregation), reduce_side
-    return map_side, replace(by_key, combine=aggregation), reduce_side
 
 
 def group_caller(node: nodes.MapGroupsNode, plan: ResolvedPlan, *, is_on_tables: bool = False) -> Operator:

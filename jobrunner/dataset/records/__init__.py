@@ -1,13 +1,13 @@
 """The operators on Python values, for datasets whose schema is not known.
 
     columns        projections, filter by an expression, and explode
-    grouping       aggregate and map_groups
+    column_folding aggregate, whose groups cross the shuffle as columns
+    grouping       map_groups
     transport      taking records to the table operators and back, for sort, distinct, join and windows
     joins          merging the records that a join has matched
     key_reader     reading the key of each record; `key_columns` encodes those of whole chunks
     key_families   finding keys that cannot match or be sorted together
-    folds          the reducers of aggregate; `chunk_folding` runs some in Arrow, and `distinct_counts` in many tasks
-    column_folding the simple aggregates of parsed JSON, whose groups cross the shuffle as columns
+    folds          the reducers of aggregate, as folds of Python values
     copies         buffering the results of a function
     chunks         the batches of records on which expressions run
     mixed_columns  the fields of a chunk that expressions read, as Arrow arrays

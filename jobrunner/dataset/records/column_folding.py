@@ -1,171 +1,400 @@
-"""Counts, sums, means and extremes of parsed JSON by key, whose groups stay in columns until the output.
+"""`aggregate` for records without a schema, with any key and any reducer. The groups stay in columns until the output.
 
-    chunks ─► FoldColumns ─► shuffle ─► sort by key ─► MergeColumns ─► FinishColumns ─► chunks
+    chunks or records ─► FoldColumns ─► shuffle ─► sort by key ─► MergeColumns ─► chunks
 
-The partial result of a sum, a minimum or a maximum is a value like its inputs, so one function folds both. A count is a
-sum of ones, and a mean is a sum and a count. Python runs for each group only if a column has mixed or unusual types.
+A shuffled row has the encoded key, and a packed column for each key field and each *state*. The partial result of a
+sum, an extreme or `First` is a value like its inputs, so one function folds both. A count is a sum of ones, and a mean
+is a sum and a count. Python runs for each group only if such a column has mixed or unusual types, and for the other
+reducers, whose partial results are pickled. To divide distinct counts among tasks, another shuffle comes first:
+
+    FoldColumns ─► ByKeyAndValue ─► shuffle ─► CountValues ─► CountsAsStates ─► shuffle ─► ...
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, islice
-from typing import Any
+from functools import partial
+from itertools import chain, count, islice
+from operator import itemgetter
+from typing import Any, ClassVar, Literal
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
-from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of
-from jobrunner.data.columns.object_reuse import item_bytes
+from jobrunner.data.columns.arrow import Integers, batch_of, binary_column, decoded, number_column, numbers_of, pieces
+from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable, item_bytes
+from jobrunner.dataset.keys import CANONICAL_TYPES, with_original_zones
 from jobrunner.dataset.operators import OnBatches, Operator, slices_of
 from jobrunner.dataset.origins import yield_buffered
 from jobrunner.dataset.plan import Key
-from jobrunner.dataset.records.chunk_folding import can_fold
 from jobrunner.dataset.records.chunks import Chunk, chunk_without_positions
+from jobrunner.dataset.records.copies import copied_lists, filled_buffers
 from jobrunner.dataset.records.evaluation import ChunkEvaluator
-from jobrunner.dataset.records.folds import AggregateField
-from jobrunner.dataset.records.key_columns import canonical_keys
+from jobrunner.dataset.records.float_marks import unmarked_value
+from jobrunner.dataset.records.folds import AggregateField, GroupMerger, note_key
+from jobrunner.dataset.records.key_columns import canonical_keys, distinct_keys
+from jobrunner.dataset.records.key_reader import KeyReader
 from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, PackedColumn, ValueColumn
 from jobrunner.dataset.records.transport import UNPACKED_ROWS_MAX
 from jobrunner.dataset.tables import folding
-from jobrunner.dataset.tables.aggregation import ColumnKernel, kernel_for
-from jobrunner.dataset.tables.batches import concatenated, piece_bytes
+from jobrunner.dataset.tables.aggregation import GroupingSpec, StateColumn, kernel_for
+from jobrunner.dataset.tables.batches import concatenated, piece_bytes, row_bytes, take, where, with_columns
 from jobrunner.dataset.tables.exchange import KEY
-from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
+from jobrunner.dataset.tables.hot_keys import note_hot_key
+from jobrunner.dataset.tables.keys import Codes, Groups, groups_of, is_comparable, stable_order
 from jobrunner.dataset.tables.packing import PACKED_PREFIX
-from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.keys import encode_keys
-from jobrunner.engine.functions.reducers import Count, Sum, first_rejected_value
+from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
+from jobrunner.engine.functions.pickling import RowPickler
+from jobrunner.engine.functions.reducers import Mean, Sum
+from jobrunner.engine.functions.traits import Takes
+from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
 from jobrunner.support.system.imports import pc
 
+Columns = list[MixedColumn]
 
-def can_fold_columns(reducer: Aggregate) -> bool:
-    kernel = kernel_for(reducer)
-    return kernel is not None and kernel.fold in ("count", "sum", "min", "max")
+# The memory that each buffered row needs while it is folded, and that each value needs as a Python object.
+_ROW_BYTES = 32
+_OBJECT_BYTES = 64
+
+_ORDERED_TYPES = (pa.string(), pa.date32(), pa.timestamp("us"))  # Beside numbers, Arrow orders them as Python does.
+
+
+class State(msgspec.Struct, frozen=True):
+    """A column of partial results. Those of "distinct" are counts of values, which other tasks compute."""
+
+    name: str
+    kind: Literal["count", "sum", "min", "max", "first", "distinct", "pickled"]
+    result: AggregateField
+
+    @property
+    def values_column(self) -> StateColumn:
+        """The description of a distinct count for the table operators."""
+        return StateColumn("distinct", self.name, pa.int64())
+
+
+class Aggregation(msgspec.Struct, frozen=True):
+    """The columns of one `aggregate` call: first the key fields, and then the states. A mean has two states."""
+
+    key_names: tuple[str, ...]
+    is_tuple: bool
+    states: tuple[State, ...]
+
+    @classmethod
+    def of(cls, key: Key, results: Sequence[AggregateField], *, divides_counts: bool) -> "Aggregation":
+        states = list[State]()
+        for result in results:
+            kernel = kernel_for(result.reducer)
+            name = f"{PACKED_PREFIX}state_{len(states)}"
+            match kernel and kernel.fold:
+                case "count" | "first" as kind:
+                    states.append(State(name, kind, result))
+                case "distinct" if divides_counts:
+                    states.append(State(name, "distinct", result))
+                # In these columns, None must mean that a group has no value.
+                case "min" | "max" as kind if not result.keeps_none:
+                    states.append(State(name, kind, result))
+                case "sum" if not result.keeps_none:
+                    states.append(State(name, "sum", result))
+                    if kernel and kernel.is_mean:
+                        states.append(State(f"{name}_count", "count", result))
+                case _:
+                    states.append(State(name, "pickled", result))
+        return cls(key.names, key.is_tuple, tuple(states))
+
+    @property
+    def names(self) -> list[str]:
+        key_fields = [f"{PACKED_PREFIX}key_{number}" for number in range(len(self.key_names))]
+        return [*key_fields, *(state.name for state in self.states)]
+
+    @property
+    def value_grouping(self) -> GroupingSpec:
+        """The description of the distinct counts' batches of values for the table operators."""
+        return GroupingSpec((KEY,), tuple(state.values_column for _, state in self.states_of("distinct")))
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return tuple(state.result.fold for state in self.states if state.result.is_custom)
+
+    def states_of(self, *kinds: str) -> list[tuple[int, State]]:
+        """Return the states of these kinds, with their positions among the columns."""
+        numbered = enumerate(self.states, len(self.key_names))
+        return [(position, state) for position, state in numbered if state.kind in kinds]
+
+    def keys(self, columns: Columns) -> Sequence[object]:
+        """Return the `canonical` key of each row. Without key fields, there must be only one."""
+        fields = [canonical_keys(column.values()) for column in columns[: len(self.key_names)]]
+        if not fields:
+            return [()]
+        return list(zip(*fields, strict=True)) if self.is_tuple else fields[0]
+
+    def folded(self, columns: Columns, groups: Groups) -> Columns:
+        """Return one row for each group, in which the pickled states are null. Raises NonRetryableError."""
+        folded = [column.take(groups.first_rows) for column in columns[: len(self.key_names)]]
+        for state, column in zip(self.states, columns[len(folded) :], strict=True):
+            in_arrow = _fold_in_arrow(state, column, groups)
+            folded.append(in_arrow or _fold_in_python(state, column, groups, self.keys(folded)))
+            task().progress()
+        return folded
+
+    def batch(self, encoded_keys: pa.Array, columns: Columns) -> pa.RecordBatch:
+        packed = {name: column.packed() for name, column in zip(self.names, columns, strict=True)}
+        return batch_of({KEY: encoded_keys, **packed}, len(encoded_keys))
+
+
+def _fold_in_arrow(state: State, column: MixedColumn, groups: Groups) -> MixedColumn | None:
+    """Return each group's partial result, or None if the values need Python."""
+    if state.kind == "first":
+        return column.take(groups.first_rows)
+
+    array = pa.nulls(0) if state.kind == "pickled" else column.simple_array()
+    if array is None:
+        return None
+    if array.null_count == len(array):
+        return ArrowColumn([pa.nulls(len(groups.first_rows))])
+
+    is_number = pa.types.is_integer(array.type) or pa.types.is_floating(array.type)
+    if state.kind in ("min", "max"):
+        if not is_number and array.type not in _ORDERED_TYPES:
+            return None
+        return ArrowColumn([folding.min_or_max(array, groups, is_largest=state.kind == "max")])
+
+    if array.type == pa.bool_():
+        array = array.cast(pa.int64())
+    elif not is_number:
+        return None
+    totals = folding.total(array, groups, folding.sum_type(array.type) if state.kind == "sum" else pa.int64())
+    # Python adds the integers whose sum needs more than 64 bits.
+    with suppress(pa.ArrowInvalid):
+        return ArrowColumn([totals.cast(pa.int64()) if pa.types.is_integer(array.type) else totals])
+    return None
+
+
+def _fold_in_python(state: State, column: MixedColumn, groups: Groups, keys: Sequence[object]) -> MixedColumn:
+    """Fold each group with the aggregate's own methods. Raises NonRetryableError."""
+    result = replace(state.result, fold=Sum()) if state.kind == "sum" else state.result
+    partials = []
+    for key, values in zip(keys, _values_by_group(column, groups, keeps_none=False), strict=True):
+        try:
+            partials.append(result.fold.finish(result.state_of(key, values)) if values else None)
+        except Exception as error:
+            note_key(error, key)
+            raise
+    return ValueColumn(partials)
+
+
+def _values_by_group(column: MixedColumn, groups: Groups, *, keeps_none: bool) -> Iterator[list[Any]]:
+    order = stable_order(Codes(groups.ids, len(groups.first_rows)))
+    in_group_order = iter(column.take(order).values())
+    for size in groups.sizes.tolist():
+        values = islice(in_group_order, size)
+        yield list(values) if keeps_none else [value for value in values if value is not None]
+
+
+def _zeros(rows: int) -> pa.Array:
+    return number_column(np.zeros(rows, np.int64))
+
+
+# --- the map side ----------------------------------------------------------------------------------------------------
 
 
 class FoldColumns(Operator, frozen=True):
-    """Yield batches of groups. Each has the column KEY, and then the packed key fields and partial results."""
+    """Yield batches of groups. For each divided distinct count, also yield batches of KEY and the encoded values."""
 
     key: Key
-    inputs: Key
-    results: tuple[AggregateField, ...]
+    inputs: Key  # The fields that the reducers read.
+    aggregation: Aggregation
 
-    takes = "chunks"
+    takes: ClassVar[Takes | Literal["chunks"]] = "chunks"
     gives = "batches"
 
-    def run(self, items: Iterator[Chunk]) -> Iterator[pa.RecordBatch]:
-        states = _states(self.results)
-        for buffered in self._buffers(items, states):
-            # An error must not be blamed on the record that was read last.
-            for columns in yield_buffered(list(map(_concatenated, zip(*buffered, strict=True)))):
-                groups = self._groups(columns[: len(self.key.fields)])
-                yield _folded(columns, groups, states, is_tuple=self.key.is_tuple)
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return *self.key.functions, *self.inputs.functions, *self.aggregation.functions
 
-    def _buffers(self, chunks: Iterator[Chunk], states: Sequence[AggregateField]) -> Iterator[list[list[MixedColumn]]]:
-        """Yield the columns of as many chunks as fit in memory."""
+    def read(self, items: Iterator[Any]) -> Iterator[tuple[int, Columns, Columns]]:
+        """Yield the count, the key fields and the reducers' inputs of consecutive rows."""
         keys = ChunkEvaluator(self.key.method, self.key.values)
         inputs = ChunkEvaluator(self.inputs.method, self.inputs.values)
-        buffered = []
-        size = 0
-        for chunk in chunks:
-            columns = keys.evaluate(chunk)
+        for chunk in items:
+            key_fields = keys.evaluate(chunk)
             values = inputs.evaluate(chunk)
-            columns += [_initial_state(state, values, rows=len(chunk)) for state in states]
+            if self.aggregation.functions:
+                # Rows may share a value, which a user's aggregate may modify.
+                values = [column.copied() for column in values]
+            yield len(chunk), key_fields, values
 
-            for position, column in enumerate(columns):
-                if (array := column.simple_array()) is None:
-                    size += item_bytes(column.values())
-                else:
-                    # This frees the Python values.
-                    columns[position] = ArrowColumn([array])
-                    size += array.get_total_buffer_size() or len(array)
+    def run(self, items: Iterator[Any]) -> Iterator[pa.RecordBatch]:
+        aggregation = self.aggregation
+        can_fold_again = not aggregation.states_of("pickled", "distinct")
+        kept: list[Columns] = []
+        kept_rows = 0
+        for buffered, rows, is_last in self._buffers(items):
+            # An error must not be blamed on the record that was read last.
+            for columns in yield_buffered(list(map(_concatenated, zip(*kept, *buffered, strict=True)))):
+                buffered.clear()
+                groups = self._groups(columns, kept_rows + rows)
+                folded = self._folded(columns, groups)
 
-            buffered.append(columns)
-            if size >= piece_bytes():
-                yield buffered
+                # While keys repeat, fold their partial results with the next rows. A sum of arrays may be large.
+                kept, kept_rows = [folded], len(groups.first_rows)
+                has_repeats = 2 * kept_rows <= len(groups.ids)
+                if is_last or not (can_fold_again and has_repeats) or _bytes(folded, kept_rows) > _buffer_bytes():
+                    yield from self._batches(folded, columns, groups)
+                    kept, kept_rows = [], 0
+
+    def _buffers(self, items: Iterator[Any]) -> Iterator[tuple[list[Columns], int, bool]]:
+        """Yield the columns of as many rows as fit in memory, the number of rows, and whether they are the last."""
+        object_bytes = _OBJECT_BYTES * len(self.aggregation.states_of("pickled", "distinct"))
+        buffered: list[Columns] = []
+        buffered_rows = size = 0
+        for rows, key_fields, inputs in self.read(items):
+            if size >= _buffer_bytes():
+                yield buffered, buffered_rows, False
                 buffered = []
-                size = 0
+                buffered_rows = size = 0
+
+            states = [self._initial_state(state, inputs, rows) for state in self.aggregation.states]
+            buffered.append([*map(_compacted, key_fields), *states])
+            buffered_rows += rows
+            size += _bytes(buffered[-1], rows) + object_bytes * rows
 
         if buffered:
-            yield buffered
+            yield buffered, buffered_rows, True
 
-    def _groups(self, keys: Sequence[MixedColumn]) -> Groups:
-        arrays: list[pa.Array] = [column.simple_array() for column in keys]
-        if not all(array is not None and is_comparable(array.type) for array in arrays):
-            arrays = [encode_keys(_keys(keys, is_tuple=self.key.is_tuple))]
+    def _initial_state(self, state: State, inputs: Columns, rows: int) -> MixedColumn:
+        result = state.result
+        if result.column is None:
+            return ArrowColumn([number_column(np.ones(rows, np.int64))])
 
-        columns = {str(number): array for number, array in enumerate(arrays)}
-        return groups_of(batch_of(columns, len(arrays[0])), list(columns))
+        column = _compacted(inputs[result.column])
+        if isinstance(column, ValueColumn):
+            if result.is_custom and self.inputs.mark_depth:
+                column = ValueColumn([unmarked_value(value, self.inputs.mark_depth) for value in column.values()])
+            if (result.field or not result.keeps_none) and any(map(may_be_missing, column.classes - CANONICAL_TYPES)):
+                column = ValueColumn([None if is_missing(value) else value for value in column.values()])
 
+        if state.kind != "count":
+            return column
+        if (array := column.simple_array()) is not None:
+            return ArrowColumn([array.is_valid().cast(pa.int64())])
+        return ArrowColumn([number_column(np.array([value is not None for value in column.values()], np.int64))])
 
-class MergeColumns(OnBatches, frozen=True):
-    """Merge the rows of `FoldColumns` that have the same key. They arrive and leave in the order of their keys."""
+    def _groups(self, columns: Columns, rows: int) -> Groups:
+        """Group the rows by their keys. Raises UnsupportedKey."""
+        arrays = [column.simple_array() for column in columns[: len(self.aggregation.key_names)]]
+        if all(array is not None for array in arrays):
+            return _groups_of(arrays, rows)
 
-    results: tuple[AggregateField, ...]
-    is_tuple: bool
+        keys = self.aggregation.keys(columns)
+        first_rows: dict[object, int] = {}
+        try:
+            first_equal_rows = np.fromiter(map(first_rows.setdefault, keys, count()), np.int64, rows)
+        except TypeError:
+            return _groups_of([encode_keys(keys)], rows)
 
-    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        # The last group of a batch may continue in the next one.
-        last_group: list[pa.RecordBatch] = []
-        for batch in filter(len, items):
-            rows = concatenated([*last_group, batch])
-            groups = _sorted_groups(rows[KEY])
-            merged = _folded(_packed_columns(rows), groups, _states(self.results), is_tuple=self.is_tuple)
-            last_group = [merged.slice(len(merged) - 1)]
-            if len(merged) > 1:
-                yield merged.slice(0, len(merged) - 1)
-        yield from last_group
+        # Hashing is faster than encoding, but only the encoding makes all NaNs one key.
+        codes = np.empty(rows, np.int64)
+        codes[list(first_rows.values())] = _groups_of([encode_keys(list(first_rows))], len(first_rows)).ids
+        return _groups_of([number_column(codes[first_equal_rows])], rows)
 
+    def _folded(self, columns: Columns, groups: Groups) -> Columns:
+        columns = columns.copy()
+        for position, _ in self.aggregation.states_of("distinct"):
+            columns[position] = ArrowColumn([_zeros(len(groups.ids))])
+        return self.aggregation.folded(columns, groups)
 
-class FinishColumns(Operator, frozen=True):
-    """Turn the merged groups into the rows of the result."""
+    def _batches(self, folded: Columns, columns: Columns, groups: Groups) -> Iterator[pa.RecordBatch]:
+        keys = self.aggregation.keys(folded)
+        batch = self.aggregation.batch(encode_keys(keys), folded)
+        pickled_states = self.aggregation.states_of("pickled")
+        if self.aggregation.key_names and any(state.result.fold.state_may_grow for _, state in pickled_states):
+            # The shuffle sees a state as one row, however many values it holds.
+            numbers = batch_of({KEY: number_column(groups.ids)}, len(groups.ids))
+            note_hot_key(numbers, [KEY], lambda row: keys[groups.ids[row]])
 
-    results: tuple[AggregateField, ...]
-    key_names: tuple[str, ...]
-
-    takes = "batches"
-    gives = "chunks"
-
-    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Chunk]:
-        for batch in slices_of(items, UNPACKED_ROWS_MAX):
-            columns = iter(_packed_columns(batch))
-            computed = {name: next(columns) for name in self.key_names}
-            for result in self.results:
-                computed[result.name] = column = next(columns)
-                if _kernel(result).is_mean:
-                    pairs = zip(column.values(), next(columns).values(), strict=True)
-                    means = [result.fold.finish((total, count)) if count else None for total, count in pairs]
-                    computed[result.name] = ValueColumn(means)
-            yield replace(chunk_without_positions([{}] * len(batch)), computed=computed)
-
-
-def _kernel(result: AggregateField) -> ColumnKernel:
-    kernel = kernel_for(result.reducer)
-    assert kernel is not None, result.reducer
-    return kernel
-
-
-def _states(results: Sequence[AggregateField]) -> list[AggregateField]:
-    """Describe each column of partial results. Its `fold` takes single values and partial results alike."""
-    states = []
-    for result in results:
-        kernel = _kernel(result)
-        states.append(replace(result, fold=Sum()) if kernel.fold == "count" or kernel.is_mean else result)
-        if kernel.is_mean:
-            states.append(replace(result, reducer=Count(), fold=Sum()))
-    return states
+        pickles = {state.name: _pickles(state, columns[position], groups, keys) for position, state in pickled_states}
+        yield from _with_pickles(batch, pickles) if pickles else [batch]
+        for position, state in self.aggregation.states_of("distinct"):
+            values = _distinct_values(state, columns[position], groups, keys)
+            yield from _with_keys(values, batch.select([KEY]))
 
 
-def _initial_state(state: AggregateField, inputs: Sequence[MixedColumn], *, rows: int) -> MixedColumn:
-    if _kernel(state).fold != "count":
-        return inputs[state.column]
-    if not state.field:
-        return ArrowColumn([number_column(np.ones(rows, np.int64))])
-    if (array := inputs[state.column].simple_array()) is not None:
-        return ArrowColumn([array.is_valid().cast(pa.int64())])
-    return ValueColumn([int(value is not None) for value in inputs[state.column].values()])
+class FoldRecords(FoldColumns, frozen=True):
+    """Read the records one by one, which copies only the fields that the reducers need. Functions see the originals."""
+
+    takes = "records"
+
+    def read(self, items: Iterator[Any]) -> Iterator[tuple[int, Columns, Columns]]:
+        keys = KeyReader(self.key)
+        inputs = KeyReader(self.inputs)
+        records = chain.from_iterable(keys.runs(inputs.prepare(keys.prepare(items))))
+        for rows in filled_buffers(records, partial(_KeysAndInputs, keys, inputs)):
+            yield len(rows), rows.key_fields(), rows.inputs()
+
+
+class _KeysAndInputs:
+    """A buffer of the keys of records, and of copies of the fields that the reducers read."""
+
+    def __init__(self, keys: KeyReader, inputs: KeyReader) -> None:
+        self._key_reader = keys
+        self._input_reader = inputs
+        self._width = len(inputs.key.fields)
+        self._keys: list[Any] = []
+        self._values: list[object] = []  # Row by row.
+
+    def extend(self, records: Iterable[Any]) -> None:
+        keys = self._key_reader
+        inputs = self._input_reader
+        width = self._width
+        for record in records:
+            try:
+                self._keys.append(keys.read(record))
+            except Exception as error:
+                self._keys.append(keys.recover(record, error))
+
+            try:
+                fields = inputs.read(record)
+            except Exception as error:
+                fields = inputs.recover(record, error)
+            for value in (fields,) if width == 1 else fields:
+                self._values.append(value if type(value) in IMMUTABLE else copy_if_mutable(value))
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def last_bytes(self) -> int:
+        return item_bytes([self._keys[-1], *self._values[len(self._values) - self._width :]])
+
+    def key_fields(self) -> Columns:
+        key = self._key_reader.key
+        if key.is_tuple:
+            return [ValueColumn(list(map(itemgetter(number), self._keys))) for number in range(len(key.fields))]
+        return [ValueColumn(self._keys)] if key.names else []
+
+    def inputs(self) -> Columns:
+        return [ValueColumn(self._values[number :: self._width]) for number in range(self._width)]
+
+
+def _buffer_bytes() -> int:
+    return piece_bytes(per_buffer=4)
+
+
+def _compacted(column: MixedColumn) -> MixedColumn:
+    """Return the column as one Arrow array of scalars if possible, which frees its Python values."""
+    array = column.simple_array()
+    if array is not None and is_comparable(array.type):
+        return ArrowColumn([decoded(array)])
+    return column if type(column) is ValueColumn else ValueColumn(column.values())
+
+
+def _bytes(columns: Columns, rows: int) -> int:
+    size = _ROW_BYTES * rows
+    for column in columns:
+        array = column.simple_array()
+        size += item_bytes(column.values()) if array is None else array.get_total_buffer_size()
+    return size
 
 
 def _concatenated(parts: Sequence[MixedColumn]) -> MixedColumn:
@@ -178,13 +407,157 @@ def _concatenated(parts: Sequence[MixedColumn]) -> MixedColumn:
     return ArrowColumn([pa.concat_arrays(typed)])
 
 
-def _packed_columns(batch: pa.RecordBatch) -> list[MixedColumn]:
-    return [PackedColumn(batch[name]) for name in batch.schema.names if name.startswith(PACKED_PREFIX)]
+def _groups_of(arrays: Sequence[pa.Array], rows: int) -> Groups:
+    columns = {str(number): array for number, array in enumerate(arrays)}
+    return groups_of(batch_of(columns, rows), list(columns))
 
 
-def _keys(columns: Sequence[MixedColumn], *, is_tuple: bool) -> Sequence[object]:
-    fields = [canonical_keys(column.values()) for column in columns]
-    return list(zip(*fields, strict=True)) if is_tuple else fields[0]
+def _pickles(state: State, column: MixedColumn, groups: Groups, keys: Sequence[object]) -> Iterator[bytes]:
+    """Fold and pickle one group at a time, because a custom aggregate's state may be far larger than its values."""
+    result = state.result
+    dump = RowPickler().dump
+    for key, values in zip(keys, _values_by_group(column, groups, keeps_none=result.keeps_none), strict=True):
+        try:
+            partial_result = result.partial_result(key, values)
+        except Exception as error:
+            note_key(error, key)
+            raise
+        yield dump(partial_result)
+
+
+def _with_pickles(batch: pa.RecordBatch, pickles: dict[str, Iterator[bytes]]) -> Iterator[pa.RecordBatch]:
+    """Fill the columns of the pickled states, and cut the batch into pieces that fit in memory."""
+    bytes_max = piece_bytes()
+    rows = []
+    size = 0
+    for end, row in enumerate(zip(*pickles.values(), strict=True), start=1):
+        rows.append(row)
+        size += sum(map(len, row))
+        if size >= bytes_max or end == len(batch):
+            columns = (binary_column(column, pa.large_binary()) for column in zip(*rows, strict=True))
+            yield with_columns(batch[end - len(rows) : end], dict(zip(pickles, columns, strict=True)))
+            rows = []
+            size = 0
+
+
+def _distinct_values(state: State, column: MixedColumn, groups: Groups, keys: Sequence[object]) -> pa.RecordBatch:
+    """Return the different values of each group, encoded. The column KEY has the numbers of the groups."""
+    values = canonical_keys(column.values())
+    try:
+        encoded = distinct_keys(values)
+    except UnsupportedKey:
+        # Folding the groups raises an error that names the reducer, the group and the value.
+        for key, group in zip(keys, _values_by_group(column, groups, keeps_none=True), strict=True):
+            state.result.state_of(key, group)
+        raise
+
+    rows = batch_of({KEY: number_column(groups.ids), state.values_column.values_name: encoded}, len(values))
+    if not state.result.keeps_none:
+        rows = where(rows, np.array([value is not None for value in values]))
+    return GroupingSpec(tuple(rows.schema.names)).merge(rows) if len(rows) else rows
+
+
+def _with_keys(values: pa.RecordBatch, encoded_keys: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+    """Replace the numbers of groups by their keys. A long key with many values needs several batches."""
+    if not len(values):
+        return
+    group_numbers = numbers_of(values[KEY])
+    for piece in pieces(row_bytes(encoded_keys)[group_numbers], piece_bytes()):
+        keys = take(encoded_keys, group_numbers[piece])
+        yield with_columns(values[piece], {KEY: keys[KEY]})
+
+
+# --- the reduce side -------------------------------------------------------------------------------------------------
+
+
+class CountsAsStates(OnBatches, frozen=True):
+    """Give the counts of `CountValues` the columns of other partial results, whose own counts are 0.
+
+    Sorted by their counts, these rows follow the others of their group, so the group's first row stays the first.
+    """
+
+    aggregation: Aggregation
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        names = {state.values_column.values_name: state.name for _, state in self.aggregation.states_of("distinct")}
+        for batch in items:
+            if (counted := batch.schema.names[-1]) not in names:
+                yield batch
+                continue
+
+            columns = dict.fromkeys(self.aggregation.names, pa.nulls(len(batch)))
+            columns |= dict.fromkeys(names.values(), _zeros(len(batch)))
+            columns[names[counted]] = batch[counted]
+            yield batch_of({KEY: batch[KEY], **columns}, len(batch))
+
+
+class MergeColumns(Operator, frozen=True):
+    """Merge the partial results of each group into a row of the result. They arrive in the order of their keys."""
+
+    aggregation: Aggregation
+
+    takes = "batches"
+    gives = "chunks"
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.aggregation.functions
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Chunk]:
+        aggregation = self.aggregation
+        # The last group of a batch may continue in the next one. Its pickled states stay in Python, so they can spill.
+        last_group: list[pa.RecordBatch] = []
+        mergers = {position: GroupMerger(state.result) for position, state in aggregation.states_of("pickled")}
+        merged: Columns = []
+        for batch in slices_of(items, UNPACKED_ROWS_MAX):
+            rows = concatenated([*last_group, batch])
+            groups = _sorted_groups(rows[KEY])
+            columns: Columns = [PackedColumn(rows[name]) for name in aggregation.names]
+            merged = aggregation.folded(columns, groups)
+
+            keys = aggregation.keys(merged) if mergers else ()
+            results = [
+                merger.results(keys, groups.ids.tolist(), columns[position].values())
+                for position, merger in mergers.items()
+            ]
+            complete_groups = len(groups.first_rows) - 1
+            yield from self._chunks(merged, complete_groups, results)
+
+            merged = [column.take(np.array([complete_groups])) for column in merged]
+            last_group = [aggregation.batch(rows[KEY][-1:], merged)]
+
+        if merged:
+            (key,) = aggregation.keys(merged)
+            yield from self._chunks(merged, 1, [[merger.finish(key)] for merger in mergers.values()])
+        elif not aggregation.key_names:
+            empty = {state.result.name: state.result.fold.empty_result() for state in aggregation.states}
+            yield chunk_without_positions([empty])
+
+    def _chunks(self, merged: Columns, groups: int, results: Sequence[Iterable[object]]) -> Iterator[Chunk]:
+        """Yield the rows of the first `groups`. `results` has those of the pickled states, which may be large."""
+        if not results:
+            yield from [self._chunk(merged, np.arange(groups), [])] if groups else []
+            return
+
+        start = 0
+        for copies in copied_lists(zip(*results, strict=True), as_dicts=False):
+            finished = [ValueColumn(list(values)) for values in zip(*copies.records(), strict=True)]
+            yield self._chunk(merged, np.arange(start, start + len(copies)), finished)
+            start += len(copies)
+
+    def _chunk(self, merged: Columns, rows: Integers, finished: Sequence[MixedColumn]) -> Chunk:
+        columns = (_as_result(column.take(rows)) for column in merged)
+        computed = {name: _as_key(next(columns)) for name in self.aggregation.key_names}
+
+        others = iter(finished)
+        for state, column in zip(self.aggregation.states, columns, strict=True):
+            name = state.result.name
+            if state.kind == "pickled":
+                column = next(others)
+            elif state.kind == "count" and type(state.result.reducer) is Mean:
+                column = _means(state.result, computed[name], counts=column)
+            computed[name] = column
+        return replace(chunk_without_positions([{}] * len(rows)), computed=computed)
 
 
 def _sorted_groups(keys: pa.Array) -> Groups:
@@ -193,48 +566,17 @@ def _sorted_groups(keys: pa.Array) -> Groups:
     return Groups(np.cumsum(starts_group) - 1, np.flatnonzero(starts_group))
 
 
-def _folded(
-    columns: Sequence[MixedColumn], groups: Groups, states: Sequence[AggregateField], *, is_tuple: bool
-) -> pa.RecordBatch:
-    """Return one row for each group. `columns` has the key fields, followed by one column for each of `states`."""
-    key_count = len(columns) - len(states)
-    folded = [column.take(groups.first_rows) for column in columns[:key_count]]
-    keys = _keys(folded, is_tuple=is_tuple)
-    for state, column in zip(states, columns[key_count:], strict=True):
-        folded.append(_fold_in_arrow(state, column, groups) or _fold_in_python(state, column, groups, keys))
-        task().progress()
-
-    packed = {f"{PACKED_PREFIX}{number}": column.packed() for number, column in enumerate(folded)}
-    return batch_of({KEY: encode_keys(keys), **packed}, len(keys))
+def _as_result(column: MixedColumn) -> MixedColumn:
+    """Return a column that an output can take without converting it to Python values."""
+    return PackedColumn(column.packed()) if isinstance(column, ArrowColumn) else column
 
 
-def _fold_in_arrow(state: AggregateField, column: MixedColumn, groups: Groups) -> MixedColumn | None:
-    kernel = _kernel(state)
-    fold = "sum" if kernel.fold == "count" else kernel.fold
-    array = column.simple_array()
-    if array is None or not can_fold(fold, array.type):
-        return None
-    if array.null_count == len(array):
-        return ArrowColumn([pa.nulls(len(groups.first_rows))])
-    if fold != "sum":
-        return ArrowColumn([folding.min_or_max(array, groups, is_largest=fold == "max")])
-
-    totals = folding.total(array, groups, folding.sum_type(array.type))
-    # Python adds the integers whose sum needs more than 64 bits.
-    with suppress(pa.ArrowInvalid):
-        return ArrowColumn([totals.cast(pa.int64()) if pa.types.is_integer(array.type) else totals])
-    return None
+def _as_key(column: MixedColumn) -> MixedColumn:
+    if column.simple_array() is not None:
+        return column
+    return ValueColumn(list(map(with_original_zones, canonical_keys(column.values()))))
 
 
-def _fold_in_python(state: AggregateField, column: MixedColumn, groups: Groups, keys: Sequence[object]) -> MixedColumn:
-    """Fold each group with the aggregate's own methods. Raises NonRetryableError."""
-    fold = state.fold
-    in_group_order = iter(column.take(np.argsort(groups.ids, kind="stable")).values())
-    results: list[Any] = []
-    for key, size in zip(keys, groups.sizes.tolist(), strict=True):
-        values = [value for value in islice(in_group_order, size) if value is not None]
-        try:
-            results.append(fold.finish(fold.fold_values(values)) if values else None)
-        except fold.value_errors as error:
-            raise state.value_error(key, first_rejected_value(values, fold.fold_values), error) from None
-    return ValueColumn(results)
+def _means(result: AggregateField, totals: MixedColumn, *, counts: MixedColumn) -> MixedColumn:
+    pairs = zip(totals.values(), counts.values(), strict=True)
+    return ValueColumn([result.fold.finish((total, size)) if size else None for total, size in pairs])

@@ -1,8 +1,9 @@
 """Buffering the results of a function, which may change and yield the same object again."""
 
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
+from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset.origins import yield_buffered
@@ -18,6 +19,19 @@ _BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
 _SIZE_SAMPLE_INTERVAL = 31
 
 
+class RecordBuffer(Protocol):
+    """The methods of `CopiedRecords` with which it is filled."""
+
+    def extend(self, records: Iterable[Any]) -> None: ...
+
+    def __len__(self) -> int: ...
+
+    def last_bytes(self) -> int: ...
+
+
+_Buffer = TypeVar("_Buffer", bound=RecordBuffer)
+
+
 def copied_lists(
     records: Iterator[object],
     size: int | None = None,
@@ -27,10 +41,20 @@ def copied_lists(
     as_dicts: bool = True,
 ) -> Iterator["CopiedRecords"]:
     """Yield `CopiedRecords` of `size` records, or fewer if those are large. By default, the size doubles each time."""
+    return filled_buffers(records, partial(object_reuse.CopiedRecords, used, as_dicts=as_dicts), size, first_size)
+
+
+def filled_buffers(
+    records: Iterator[object],
+    new_buffer: Callable[[], _Buffer],
+    size: int | None = None,
+    first_size: int = BATCH_RECORDS,
+) -> Iterator[_Buffer]:
+    """Like `copied_lists`, for any kind of buffer."""
     bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
     length = size or first_size
     while True:
-        copies = object_reuse.CopiedRecords(used, as_dicts=as_dicts)
+        copies = new_buffer()
         count = buffered_bytes = 0
         while count < length and buffered_bytes < bytes_max:
             copies.extend(islice(records, min(length - count, _SIZE_SAMPLE_INTERVAL, count + 1)))

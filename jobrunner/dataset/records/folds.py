@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import tempfile
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
+from functools import reduce
 from typing import IO, TYPE_CHECKING, Any
 
 import msgspec
@@ -17,9 +18,11 @@ import msgspec
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, np
 from jobrunner.dataset.keys import are_canonical, as_shuffle_key, with_fixed_offsets, with_original_zones
+from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.engine.functions import reducers
-from jobrunner.engine.functions.aggregate import Aggregate
+from jobrunner.engine.functions.aggregate import Aggregate, without_field
 from jobrunner.engine.functions.context import task
+from jobrunner.engine.runtime.user_code import raised_by_user
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.system.imports import LazyModule
 
@@ -34,13 +37,13 @@ _ENCODED_TOGETHER_MIN = 256  # Fewer values are faster to encode one at a time.
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _BUFFERED_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
 
+_CHUNK_VALUES = 2_048  # Values that are folded between two reports of progress.
 
-# Below this, partial results take longer to shuffle than the rows.
-ROWS_PER_GROUP_MIN = 4
+# A smaller group is shuffled as its values, because its state may be far larger.
+_FOLDED_VALUES_MIN = 4
 
-
-class Partials(list[tuple[object, ...]]):
-    """The partial results of a group, one for each reducer. Each is a tuple of one item, or () if there is none."""
+# Some values of a group, or else a tuple of serialized states.
+PartialResult = list[Any] | tuple[Any, ...]
 
 
 class AggregateField(msgspec.Struct, frozen=True):
@@ -50,17 +53,33 @@ class AggregateField(msgspec.Struct, frozen=True):
     reducer: Aggregate
     field: str  # The `repr` of the field that it reads, or "" if it takes whole records.
     fold: Aggregate  # The reducer itself, or its variant.
-    column: int  # The index of its input among the fields that the map side emits for each record.
+    column: int | None  # The index of its input among the fields that the reducers read. Count() has none.
     keeps_none: bool  # Whether the reducer receives None values, which are otherwise skipped.
 
-    def merged(self, key: object, left: tuple[object, ...], right: tuple[object, ...]) -> tuple[object, ...]:
-        """Merge this reducer's items of two `Partials`. Raises NonRetryableError."""
-        if not left or not right:
-            return left or right
+    @property
+    def is_custom(self) -> bool:
+        return not reducers.is_built_in_reducer(self.reducer)
+
+    def state_of(self, key: object, values: list[Any]) -> object:
+        """Fold one or more values of a group. Raises NonRetryableError."""
         try:
-            return (self.fold.merge(left[0], right[0]),)
+            return self.fold.fold_values(values)
         except self.fold.value_errors as error:
-            raise self.value_error(key, right[0], error) from None
+            raise self.value_error(key, reducers.first_rejected_value(values, self.fold.fold_values), error) from None
+
+    def partial_result(self, key: object, values: list[Any]) -> PartialResult:
+        """Return what a map task sends for these values of a group. Raises NonRetryableError."""
+        if len(values) < _FOLDED_VALUES_MIN:
+            return values
+
+        states = self._states(key, values)
+        # A built-in state may spill when it is merged, and could then not be shuffled.
+        return (self.fold.serialize(reduce(self.fold.merge, states)),) if self.is_custom else tuple(states)
+
+    def _states(self, key: object, values: list[Any]) -> Iterator[object]:
+        for start in range(0, len(values), _CHUNK_VALUES):
+            task().progress()
+            yield self.state_of(key, values[start : start + _CHUNK_VALUES])
 
     def value_error(self, key: object, value: object, error: Exception) -> NonRetryableError:
         kind = type(self.reducer).__name__
@@ -73,6 +92,106 @@ class AggregateField(msgspec.Struct, frozen=True):
             fix = f'; name a field, as in {kind}(field="{example}")'
         shown = f"{value!r:.200} of type {type(value).__name__}, in the group {with_original_zones(key)!r:.200}"
         return NonRetryableError(f"aggregate: {self.name}={kind}({self.field}) cannot take {shown}: {error}{fix}")
+
+
+class GroupMerger:
+    """Merges the partial results of one reducer, one group after the other. Its methods raise NonRetryableError."""
+
+    def __init__(self, result: AggregateField) -> None:
+        self._result = result
+        self._state: list[object] = []  # The state of the open group, if it has one yet.
+        self._values: list[object] = []  # The values that follow that state.
+
+    def results(
+        self, keys: Sequence[object], groups: Iterable[int], partials: Iterable[PartialResult | None]
+    ) -> Iterator[object]:
+        """Yield the result of each group but the last. `groups` are ascending indices of `keys`, and 0 is open."""
+        open_group = 0
+        for group, partial in zip(groups, partials, strict=True):
+            if group != open_group:
+                yield self.finish(keys[open_group])
+                open_group = group
+
+            try:
+                self._add(keys[group], partial or [])
+            except Exception as error:
+                note_key(error, keys[group])
+                raise
+
+    def finish(self, key: object) -> object:
+        """Return the result of the open group, and start the next group."""
+        fold = self._result.fold
+        try:
+            self._fold_values(key)
+            return fold.finish(self._state.pop()) if self._state else fold.empty_result()
+        except Exception as error:
+            note_key(error, key)
+            raise
+
+    def _add(self, key: object, partial: PartialResult) -> None:
+        if isinstance(partial, tuple):
+            self._fold_values(key)
+            for data in partial:
+                self._merge(key, self._result.fold.deserialize(data))
+            return
+
+        self._values += partial
+        if len(self._values) >= _CHUNK_VALUES:
+            self._fold_values(key)
+
+    def _fold_values(self, key: object) -> None:
+        if self._values:
+            self._merge(key, self._result.state_of(key, self._values))
+            self._values = []
+
+    def _merge(self, key: object, state: object) -> None:
+        fold = self._result.fold
+        try:
+            self._state = [fold.merge(self._state[0], state) if self._state else state]
+        except fold.value_errors as error:
+            raise self._result.value_error(key, state, error) from None
+        task().progress()
+
+
+def note_key(error: Exception, key: object) -> None:
+    """Add the key to an error from a user's code or a lack of memory, as a shuffle of pairs does."""
+    if isinstance(error, MemoryError):
+        error.args = (f"{error}; at key {key!r:.200}",)
+    elif raised_by_user(error):
+        error.add_note(f"(at key {key!r:.200})")
+
+
+def aggregate_fields(named_reducers: Mapping[str, Aggregate]) -> tuple[Key, list[AggregateField]]:
+    """Return the fields that the reducers read, and the description of each reducer."""
+    fields: list[Field] = []
+    results = []
+    for name, reducer in named_reducers.items():
+        field = parse_field(reducer.field)
+        # The field may contain a user's function, which only the map side needs.
+        shipped = without_field(reducer) if reducers.is_built_in_reducer(reducer) else reducer
+        result = AggregateField(
+            name=name,
+            reducer=shipped,
+            field="" if field is None else repr(field),
+            fold=fold_of(shipped),
+            column=_column_for(field, fields) if reducer.reads_values else None,
+            keeps_none=not reducer.skips_none,
+        )
+        results.append(result)
+    return Key("aggregate", tuple(fields), is_tuple=len(fields) > 1), results
+
+
+def _column_for(field: Field, fields: list[Field]) -> int:
+    for position, other in enumerate(fields):
+        if other is field or (isinstance(field, str) and isinstance(other, str) and field == other):
+            return position
+    fields.append(field)
+    return len(fields) - 1
+
+
+def unchanged(result: object) -> object:
+    """Return an aggregate's result, so that `apply` converts it to the declared type."""
+    return result
 
 
 def _takes_text(reducer: Aggregate) -> bool:

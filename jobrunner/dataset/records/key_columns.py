@@ -51,8 +51,10 @@ class ChunkKeys:
         return list(map(with_text_uuids, keys)) if self._key.has_text_uuids else keys
 
 
-def canonical_keys(values: Sequence[object]) -> Sequence[object]:
-    return values if are_canonical(values) else list(map(canonical, values))
+def canonical_keys(values: Sequence[Any]) -> Sequence[object]:
+    are_tuples = bool(values) and type(values[0]) is tuple and set(map(type, values)) == {tuple}
+    scalars = list(chain.from_iterable(values)) if are_tuples else values
+    return values if are_canonical(scalars) else list(map(canonical, values))
 
 
 def _have_tuples(keys: Sequence[object]) -> bool:

@@ -40,7 +40,7 @@ class KeyReader:
     """
 
     def __init__(self, key: Key) -> None:
-        self._key = key
+        self.key = key
         self._names = [field for field in key.fields if isinstance(field, str)]
         self._fields = FieldReader(key.method, self._names)
         self._computed: deque[object] = deque()  # The values of the expressions, record by record.
@@ -50,6 +50,8 @@ class KeyReader:
             function = _prepare_key_function(key)
             self._calls = TimedCalls(function.call, function.label, returns_iterable=False)
             self.read = function.call
+        elif not key.fields:
+            self.read = lambda record: ()
 
     def runs(self, records: Iterator[object]) -> Iterator[Iterator[object]]:
         """Yield runs of consecutive records. `read` may change between runs, so that a key function can be timed."""
@@ -62,7 +64,7 @@ class KeyReader:
 
     def prepare(self, records: Iterator[object]) -> Iterator[object]:
         """Return the records to pass to `read`. Key expressions are evaluated ahead, on chunks of copied records."""
-        if self._key.expressions:
+        if self.key.expressions:
             return self._evaluate_expressions(records)
         return records
 
@@ -70,7 +72,7 @@ class KeyReader:
         from jobrunner.dataset.records.chunks import chunks_of
         from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
-        evaluator = ChunkEvaluator(self._key.method, self._key.expressions)
+        evaluator = ChunkEvaluator(self.key.method, self.key.expressions)
         steps = Steps()
         for chunk in chunks_of(records):
             columns = [column.values() for column in evaluator.evaluate(chunk)]
@@ -88,7 +90,7 @@ class KeyReader:
 
     def recover(self, record: object, error: Exception) -> Any:
         """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
-        key = self._key
+        key = self.key
         if key.function is not None or isinstance(error, NonRetryableError):
             raise blame(error, record)
         result = self._read_any(record)
@@ -105,14 +107,14 @@ class KeyReader:
 
     def _read_any(self, record: object) -> object:
         values = []
-        for field in self._key.fields:
+        for field in self.key.fields:
             if field is None:
                 values.append(record)
             elif isinstance(field, str):
                 values.append(self._fields.field(record, field))
             else:
                 values.append(self._computed.popleft())
-        if self._key.is_tuple or not values:
+        if self.key.is_tuple or not values:
             return tuple(values)
         return values[0]
 

@@ -15,7 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.dataset.plan import Key, parse_key
 from jobrunner.dataset.records import folds
-from jobrunner.dataset.records.grouping import ByKeyThenOrder, aggregation_operators
+from jobrunner.dataset.records.grouping import ByKeyThenOrder
 from tests.integration.inline.test_dataset import both_joins, collect, failure
 
 VIENNA = ZoneInfo("Europe/Vienna")
@@ -139,10 +139,9 @@ def test_only_first_and_collect_keep_none() -> None:
 
 
 def test_aggregate_of_everything_gives_a_row_for_no_input() -> None:
-    before, _, after = aggregation_operators(Key("aggregate"), ALL_REDUCERS | {"rows": jr.Count()})
-    (row,) = after.run(iter([]))
+    nothing = jr.from_items([{"x": 1}]).filter(lambda row: False)
+    (row,) = collect(nothing.aggregate(**ALL_REDUCERS, rows=jr.Count()))
     assert list(row.values()) == [0, 0, [], [], None, None, None, None, None, 0]
-    assert collect(jr.from_items([0]).flat_map(lambda _: before.run(iter([{"x": 1}])))) == [((), 1)]
 
 
 def test_sum_of_decimals_is_exact_and_their_mean_is_a_float() -> None:

@@ -1,15 +1,22 @@
-"""The aggregates of parsed JSON, which fold whole columns, agree with those of other records."""
+"""The aggregation of records agrees with Python on every kind of column, and its memory and shuffle stay small."""
 
 import json
+import tracemalloc
 from random import Random
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.operators import slices_of
+from jobrunner.dataset.records import column_folding
+from jobrunner.dataset.tables import aggregation
 from jobrunner.dataset.tables.sorting import Sort, sorted_batches
+from jobrunner.support.spec.plan_values import ShufflePlan
 
-REDUCERS = {"rows": jr.Count()} | {kind.__name__: kind("v") for kind in (jr.Count, jr.Sum, jr.Mean, jr.Min, jr.Max)}
+KINDS = (jr.Count, jr.Sum, jr.Mean, jr.Min, jr.Max, jr.First)
+REDUCERS = {"rows": jr.Count()} | {kind.__name__: kind("v") for kind in KINDS}
 
 # The keys and the values of each file.
 FILES = {
@@ -37,7 +44,10 @@ def test_columns_fold_like_records(files, key, tmp_path):
     def result(rows):
         return repr(rows.groupby(key).aggregate(**REDUCERS).collect(inline=True))
 
-    expected = result(jr.read_json(tmp_path).map(dict))
+    # Without their kernels, reducers run their Python methods.
+    with patch.dict(aggregation.KERNELS, clear=True):
+        expected = result(jr.read_json(tmp_path).map(dict))
+    assert result(jr.read_json(tmp_path).map(dict)) == expected
     assert result(jr.read_json(tmp_path)) == expected
 
     first, *others = map(jr.read_json, sorted(tmp_path.glob("*.json")))
@@ -48,3 +58,56 @@ def test_error_names_value_and_group(tmp_path):
     (tmp_path / "a.json").write_text('{"k": "a", "v": 1}\n{"k": "b", "v": "x"}')
     with pytest.raises(jr.JobrunnerError, match=r"Mean\('v'\) cannot take 'x' of type str, in the group 'b'"):
         jr.read_json(tmp_path).groupby("k").aggregate(mean=jr.Mean("v")).collect(inline=True)
+
+
+def test_nans_among_other_keys_are_one_group_in_input_order():
+    first_nan, second_nan = float("nan"), float("nan")
+    rows = jr.from_items([list(enumerate([first_nan, second_nan, "a", first_nan]))]).flat_map(list)
+    groups = rows.groupby(lambda row: row[1]).aggregate(rows=jr.Collect()).collect(inline=True)
+    assert [[number for number, _ in group["rows"]] for group in groups] == [[0, 1, 3], [2]]
+
+
+def test_sum_of_arrays_crosses_the_shuffle_once_for_each_group(tmp_path, monkeypatch):
+    def refill(count):
+        array = np.zeros(1_000)
+        for number in range(count):
+            array[:] = number
+            yield {"odd": number % 2, "array": array}
+
+    monkeypatch.setattr(column_folding, "_buffer_bytes", lambda: 50_000)
+    monkeypatch.setattr("jobrunner.dataset.records.copies._BATCH_BYTES", 50_000)
+    totals = jr.from_items([200]).flat_map(refill).groupby("odd").aggregate(total=jr.Sum("array"))
+    result = totals.write_json(tmp_path / "out", inline=True, reducers=1)
+    assert [set(row["total"]) for row in jr.open_output(tmp_path / "out")] == [{9_900}, {10_000}]
+    assert result.status.stages[0].rows == 2
+
+
+class Sketch(jr.Aggregate):
+    """Its result is as large as its state."""
+
+    def start(self, value):
+        return bytearray(Random(value).randbytes(100_000))
+
+    def merge(self, left, right):
+        return left
+
+
+def test_small_groups_shuffle_their_values_and_large_results_are_not_all_in_memory(tmp_path):
+    def run(keys):
+        sketches = jr.from_items(range(keys)).groupby(abs).aggregate(sketch=Sketch())
+        sizes = sketches.map(lambda row: {"size": len(row["sketch"])})
+        return sizes.write_json(tmp_path / str(keys), inline=True, reducers=1)
+
+    # The first run imports modules.
+    run(1)
+    with patch.object(ShufflePlan, "buffer_bytes", 4 << 20):
+        tracemalloc.start()
+        try:
+            result = run(800)
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+
+    assert list(jr.open_output(tmp_path / "800")) == [{"size": 100_000}] * 800
+    assert peak < 800 * 100_000 / 2
+    assert result.status.stages[0].bytes < 100_000
