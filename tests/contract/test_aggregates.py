@@ -137,7 +137,7 @@ def check_dataset(rows: Rows, pairs: Pairs, names: list[str]) -> None:
     groups = sorted(shuffle_pipeline.model([pairs]).items())
     with (
         patch.object(ShufflePlan, "buffer_bytes", 2_000),
-        patch.multiple(folds, _CHUNK_VALUES=3, _SET_VALUES_MAX=10, _BUFFERED_NUMBERS_MAX=10),
+        patch.multiple(folds, _CHUNK_VALUES=3, _BUFFERED_NUMBERS_MAX=10),
     ):
         grouped = rows.groupby("k").aggregate(**aggregates).collect(inline=True, mappers=2, reducers=2)
         total = rows.aggregate(**aggregates).collect(inline=True, mappers=2)

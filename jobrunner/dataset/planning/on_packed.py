@@ -142,7 +142,7 @@ class PackedPlanner:
 
     def _aggregate(self, node: nodes.AggregateNode, branches: Branches, *, is_ordered: bool) -> Branch:
         inputs, results = aggregate_fields(node.reducers)
-        aggregation = Aggregation.of(node.key, results, divides_counts=node in self._plan.divided_counts)
+        aggregation = Aggregation.of(node.key, results)
         fold = self._records.with_numbered_keys(FoldColumns(node.key, inputs, aggregation), node)
         folded = [self._folded(node, branch, fold) for branch in self._stages.limit_fan_in(branches)]
 

@@ -126,7 +126,7 @@ def _runs(
 
 
 def divide_distinct_counts(plan: ResolvedPlan) -> ResolvedPlan:
-    """Let several tasks share the values of a distinct count, if there may be few groups."""
+    """Let several tasks share the values of a distinct count, if there may be few groups. Records always do."""
     estimates = Estimates(plan)
     aggregates = [node for node in topological(plan.root) if isinstance(node, AggregateNode) and _counts_distinct(node)]
     return replace(plan, divided_counts={node for node in aggregates if not estimates.has_few_rows(node.inputs[0])})

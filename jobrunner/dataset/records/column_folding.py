@@ -5,11 +5,12 @@
 A shuffled row has the encoded key, and a packed column for each key field and each *state*. The partial result of a
 sum, an extreme or `First` is a value like its inputs, so one function folds both. A count is a sum of ones, and a mean
 is a sum and a count. Python runs for each group only if such a column has mixed or unusual types, and for the other
-reducers, whose partial results are pickled. To divide distinct counts among tasks, another shuffle comes first:
+reducers, whose partial results are pickled. Distinct counts are divided among tasks, by an earlier shuffle:
 
     FoldColumns ─► ByKeyAndValue ─► shuffle ─► CountValues ─► CountsAsStates ─► shuffle ─► ...
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -82,16 +83,14 @@ class Aggregation(msgspec.Struct, frozen=True):
     states: tuple[State, ...]
 
     @classmethod
-    def of(cls, key: Key, results: Sequence[AggregateField], *, divides_counts: bool) -> "Aggregation":
+    def of(cls, key: Key, results: Sequence[AggregateField]) -> "Aggregation":
         states = list[State]()
         for result in results:
             kernel = kernel_for(result.reducer)
             name = f"{PACKED_PREFIX}state_{len(states)}"
             match kernel and kernel.fold:
-                case "count" | "first" as kind:
+                case "count" | "first" | "distinct" as kind:
                     states.append(State(name, kind, result))
-                case "distinct" if divides_counts:
-                    states.append(State(name, "distinct", result))
                 # In these columns, None must mean that a group has no value.
                 case "min" | "max" as kind if not result.keeps_none:
                     states.append(State(name, kind, result))
@@ -200,7 +199,7 @@ def _zeros(rows: int) -> pa.Array:
 
 
 class FoldColumns(Operator, frozen=True):
-    """Yield batches of groups. For each divided distinct count, also yield batches of KEY and the encoded values."""
+    """Yield batches of groups. For each distinct count, also yield batches of KEY and the encoded values."""
 
     key: Key
     inputs: Key  # The fields that the reducers read.
@@ -445,16 +444,21 @@ def _distinct_values(state: State, column: MixedColumn, groups: Groups, keys: Se
     values = canonical_keys(column.values())
     try:
         encoded = distinct_keys(values)
-    except UnsupportedKey:
-        # Folding the groups raises an error that names the reducer, the group and the value.
-        for key, group in zip(keys, _values_by_group(column, groups, keeps_none=True), strict=True):
-            state.result.state_of(key, group)
-        raise
+    except UnsupportedKey as error:
+        row = bisect_left(range(len(values)), True, key=lambda row: not _are_keys(values[: row + 1]))
+        raise state.result.value_error(keys[groups.ids[row]], values[row], error) from None
 
     rows = batch_of({KEY: number_column(groups.ids), state.values_column.values_name: encoded}, len(values))
     if not state.result.keeps_none:
         rows = where(rows, np.array([value is not None for value in values]))
     return GroupingSpec(tuple(rows.schema.names)).merge(rows) if len(rows) else rows
+
+
+def _are_keys(values: Sequence[object]) -> bool:
+    with suppress(UnsupportedKey):
+        distinct_keys(values)
+        return True
+    return False
 
 
 def _with_keys(values: pa.RecordBatch, encoded_keys: pa.RecordBatch) -> Iterator[pa.RecordBatch]:

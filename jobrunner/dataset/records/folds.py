@@ -11,30 +11,20 @@ from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import reduce
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, np
-from jobrunner.dataset.keys import are_canonical, as_shuffle_key, with_fixed_offsets, with_original_zones
+from jobrunner.dataset.keys import are_canonical, with_fixed_offsets, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.aggregate import Aggregate, without_field
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.runtime.user_code import raised_by_user
 from jobrunner.support.errors import NonRetryableError
-from jobrunner.support.system.imports import LazyModule
 
-if TYPE_CHECKING:
-    from jobrunner.dataset.tables.batches import SpilledBatches
-    from jobrunner.engine.functions import keys as key_encoding
-else:
-    key_encoding = LazyModule("jobrunner.engine.functions.keys")  # It imports pyarrow.
-
-
-_ENCODED_TOGETHER_MIN = 256  # Fewer values are faster to encode one at a time.
-_SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _BUFFERED_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
 
 _CHUNK_VALUES = 2_048  # Values that are folded between two reports of progress.
@@ -210,7 +200,6 @@ def fold_of(reducer: Aggregate) -> Aggregate:
         reducers.Max: _InstantMax,
         reducers.TopK: _InstantTopK,
         reducers.Quantile: _SpillingQuantile,
-        reducers.CountDistinct: _SpillingDistinct,
     }
     variant = variants.get(type(reducer))
     return reducer if variant is None else variant(**vars(reducer))
@@ -309,60 +298,3 @@ def _select_in_file(file: IO[bytes], ranks: list[int]) -> Iterator[float]:
     for batch in sorted_batches(batches, [SortKey("number")]):
         yield from (batch["number"][rank - start].as_py() for rank in ranks if start <= rank < start + len(batch))
         start += len(batch)
-
-
-# --- CountDistinct ----------------------------------------------------------------------------------------------------
-
-
-class _SpillingDistinct(reducers.CountDistinct):
-    """A state is a list of encoded values, because a pickled set differs between processes."""
-
-    def fold_values(self, values: list[object]) -> list[bytes]:
-        keys = dict.fromkeys(values) if {str, int}.issuperset(map(type, values)) else map(as_shuffle_key, values)
-        try:
-            if len(values) >= _ENCODED_TOGETHER_MIN:
-                return list(key_encoding.encode_keys(list(keys)).unique().to_pylist())
-            return list(dict.fromkeys(map(key_encoding.encode_key, keys)))
-        except key_encoding.UnsupportedKey as error:
-            raise TypeError(str(error)) from error
-
-    def merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
-        if not isinstance(left, _SpillingSet):
-            left = _SpillingSet(left)
-        left.update(right)
-        return left
-
-    def finish(self, state: list[bytes] | _SpillingSet) -> int:
-        if isinstance(state, _SpillingSet):
-            return state.count()
-        return len(state)
-
-
-class _SpillingSet:
-    """A set of bytes that moves to a temporary file whenever it grows large."""
-
-    def __init__(self, values: Iterable[bytes]) -> None:
-        self._values = set(values)
-        self._spilled: SpilledBatches | None = None
-
-    def update(self, values: Iterable[bytes]) -> None:
-        self._values.update(values)
-        if len(self._values) > _SET_VALUES_MAX:
-            self._spill()
-
-    def count(self) -> int:
-        if self._spilled is None:
-            return len(self._values)
-        from jobrunner.dataset.tables.aggregation import GroupingSpec, MergeGroups  # Lazy, because it imports pyarrow.
-
-        self._spill()
-        distinct = MergeGroups(GroupingSpec(("value",))).run(iter([self._spilled]))
-        return sum(map(len, distinct))
-
-    def _spill(self) -> None:
-        from jobrunner.dataset.tables.batches import SpilledBatches, open_spool
-
-        self._spilled = self._spilled or SpilledBatches(open_spool())
-        self._spilled.append(arrow.batch_of({"value": arrow.binary_column(list(self._values))}, len(self._values)))
-        self._values.clear()
-        task().progress()

@@ -19,7 +19,6 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.dataset.records import folds
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints
 from jobrunner.engine.shipping.bundle import pickle_code
@@ -239,8 +238,7 @@ def test_reducers_without_a_field_receive_records_in_order() -> None:
     assert collect(groups) == [{"shop": "a", "first": sales[0], "all": sales, "sum": 6}]
 
 
-def test_distinct_count_moves_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folds, "_SET_VALUES_MAX", 5)
+def test_distinct_count_counts_a_value_of_several_tasks_once() -> None:
     counts = jr.from_items([*range(30), *range(10, 40)]).groupby(lambda n: 0).aggregate(n=jr.CountDistinct())
     assert collect(counts, mappers=6) == [{"key": 0, "n": 40}]
 
