@@ -13,7 +13,7 @@
     local_execution            the rule for running a query in this process
     existing_rows              `skip_existing` before its table exists
     windows                    turning the windows in expressions into nodes
-    spreading                  the operators that divide rows evenly among tasks
+    spreading                  the operators that take rows to another stage in order, as when they are spread
     materialized               the stored form of records without a schema
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators are pickled with the job. They contain

@@ -1,6 +1,6 @@
 """The function of a stage, which is a chain of operators, and the operators that need no shuffle.
 
-    input ─► operator ─► operator ─► ... ─► pairs for the next stage, or records for the output
+    input ─► operator ─► operator ─► ... ─► batches for the next stage, or records for the output
 
 Each operator turns one iterator into another. Those that call user code are generators rather than `map` and `filter`,
 which would mistake a StopIteration for the end of the input. A function may yield one mutable object repeatedly, so an
@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import chain, count, groupby, islice, repeat, starmap
-from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
@@ -66,8 +65,6 @@ _LIST_ROWS = 1_024
 
 # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _POSITION = struct.Struct(">HIQ")
-
-_RUN_RECORDS = 64  # This many consecutive records share a position, and so go to the same task.
 
 _ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
@@ -621,20 +618,6 @@ class Head(Operator, frozen=True):
         return islice(items, self.offset, self.offset + self.count)
 
 
-class Store(Operator, frozen=True):
-    """Emit each record with the key None, so that the next stage receives the records in order."""
-
-    def run(self, items: Iterator[object]) -> Iterator[tuple[None, object]]:
-        return zip(repeat(None), items)
-
-
-class Load(Operator, frozen=True):
-    """Yield the records of an earlier stage that ends with `Store`."""
-
-    def run(self, items: Iterator[tuple[None, object]]) -> Iterator[object]:
-        return map(itemgetter(1), items)
-
-
 class OperatorsByFile(OnBatches, frozen=True):
     """Apply other operators to the rows of each file. `numbers` has the position in `chains` for each path."""
 
@@ -661,60 +644,9 @@ class ChunksByFile(OperatorsByFile, frozen=True):
     takes = gives = "chunks"
 
 
-class _SplitMark(list[Any]):
-    """A marker in a stream of records, with the fields of the SplitInfo for the records that follow."""
-
-
-class MarkSplits(Operator, frozen=True):
-    """Insert a `_SplitMark` wherever `task().split` changes, so that a later stage can restore the split."""
-
-    def run(self, items: Iterator[object]) -> Iterator[object]:
-        context = task()
-        split = None
-        for record in items:
-            if context.split is not split and (split := context.split):
-                yield _SplitMark(msgspec.structs.astuple(split))
-            yield record
-
-
-class RestoreSplits(Operator, frozen=True):
-    """The inverse of `MarkSplits`."""
-
-    def run(self, items: Iterator[object]) -> Iterator[object]:
-        for record in items:
-            if type(record) is _SplitMark:
-                task().split = SplitInfo(*record)
-            else:
-                yield record
-        task().split = task().whole_split
-
-
-class Ungroup(Operator, frozen=True):
-    """Yield the values of all groups of a reduce stage, without their keys."""
-
-    def run(self, items: Iterator[Group]) -> Iterator[object]:
-        return chain.from_iterable(map(itemgetter(1), items))
-
-
 def positions(branch: int) -> Iterator[bytes]:
     """Yield ascending keys, which follow those of earlier tasks and branches."""
     return map(_POSITION.pack, repeat(branch), repeat(task().partition), count())
-
-
-def partition_by_branch(position: bytes, partitions: int) -> int:
-    """Give each branch its own partition. The empty key, which carries field names, goes to the first."""
-    branch: int = _POSITION.unpack(position)[0] if position else 0
-    return branch
-
-
-class ByPosition(Operator, frozen=True):
-    """Key each record by its position, so that the keys sort in the order of the dataset."""
-
-    branch: int = 0
-
-    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
-        keys = chain.from_iterable(map(repeat, positions(self.branch), repeat(_RUN_RECORDS)))
-        return zip(keys, items, strict=False)
 
 
 # --- to the output ---------------------------------------------------------------------------------------------------

@@ -1,13 +1,13 @@
-"""The operators that divide rows evenly among tasks, in order, together with their places in the input.
+"""The operators that take rows to another stage as batches, with their field names, and their places in the input.
 
-rows ─► Send ─► count, and cut into even ranges ─► Receive ─► the steps that follow
+rows ─► Send ─► SendKnownFields ─► store, gather, or cut into even ranges ─► Receive ─► the steps that follow
 """
 
 import pickle
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby, pairwise
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -78,79 +78,83 @@ class _SentPositions(RecordReader):
 # --- sending ---------------------------------------------------------------------------------------------------------
 
 
-class SendRows(OnBatches, frozen=True):
+class Send(Operator, frozen=True):
+    keeps_splits: bool  # Whether the receiver restores `task().split`.
     keeps_places: bool
+
+    gives = "batches"
+
+    def context(self) -> _Context | None:
+        return _Context(task().split, task().whole_split) if self.keeps_splits else None
+
+    def batch_of_pickles(
+        self, pickles: Sequence[bytes], places: Sequence[bytes], context: _Context | None
+    ) -> pa.RecordBatch:
+        columns = {_PICKLE: binary_column(pickles, pa.large_binary())}
+        if self.keeps_places:
+            columns[_PLACE] = binary_column(places)
+        return _with_context(batch_of(columns, len(pickles)), context)
+
+
+def _with_context(batch: pa.RecordBatch, context: _Context | None) -> pa.RecordBatch:
+    return batch if context is None else with_columns(batch, {_CONTEXT: context.column(len(batch))})
+
+
+class SendRows(Send, frozen=True):
+    takes = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         bad = task().bad_records
         for batch in filter(len, items):
-            columns = {_CONTEXT: _Context(task().split, task().whole_split).column(len(batch))}
             if self.keeps_places and (origin := mark_of_row(batch, 0).source):
-                columns[_PLACE] = binary_column([_encode_place(origin.position(row), bad) for row in range(len(batch))])
-            yield with_columns(batch, columns)
+                places = [_encode_place(origin.position(row), bad) for row in range(len(batch))]
+                batch = with_columns(batch, {_PLACE: binary_column(places)})
+            yield _with_context(batch, self.context())
 
 
-class SendJson(Operator, frozen=True):
+class SendJson(Send, frozen=True):
     """A faster `SendRecords` for parsed JSON, which has only plain values and no cycles."""
 
-    keeps_places: bool
-
     takes = "chunks"
-    gives = "batches"
 
     def run(self, items: Iterator[Chunk]) -> Iterator[pa.RecordBatch]:
         pickler = RowPickler()
         bad = task().bad_records
         for chunk in chain.from_iterable(map(Chunk.pieces, filter(len, items))):
-            places = [b""] * len(chunk)
-            if self.keeps_places:
-                places = [_encode_place(mark.position(), bad) for mark in map(chunk.mark, chunk.numbers.tolist())]
-
-            context = _Context(task().split, task().whole_split)
-            yield _batch_of_pickles(pickler.dump_immutable(chunk.rows()), places=places, context=context)
+            marks = map(chunk.mark, chunk.numbers.tolist()) if self.keeps_places else ()
+            places = [_encode_place(mark.position(), bad) for mark in marks]
+            yield self.batch_of_pickles(pickler.dump_immutable(chunk.rows()), places, self.context())
 
 
-class SendRecords(Operator, frozen=True):
+class SendRecords(Send, frozen=True):
     """Pickle records of any type."""
 
-    keeps_places: bool
-
-    gives = "batches"
-
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
-        for context, entries in groupby(self._entries(items), itemgetter(0)):
+        pickler = RowPickler()
+        for context, records in groupby(items, lambda _: self.context()) if self.keeps_splits else [(None, items)]:
             places = list[bytes]()
             pickles = list[bytes]()
             size = 0
-            for _, place, data in entries:
+            for record in records:
+                if self.keeps_places:
+                    places.append(_current_place())
+                parts = (*record, *record.values()) if type(record) is dict else (record,)
+                data = pickler.dump_flat(record) if IMMUTABLE.issuperset(map(type, parts)) else pickler.dump(record)
+                pickles.append(data)
+
+                size += len(data)
                 if len(pickles) == _RECORDS_MAX or size >= _BYTES_MAX:
-                    yield _batch_of_pickles(pickles, places=places, context=context)
+                    yield self.batch_of_pickles(pickles, places, context)
                     places, pickles, size = [], [], 0
 
-                places.append(place)
-                pickles.append(data)
-                size += len(data)
-            yield _batch_of_pickles(pickles, places=places, context=context)
-
-    def _entries(self, records: Iterator[object]) -> Iterator[tuple[_Context, bytes, bytes]]:
-        """Yield the context, the place and the pickle of each record."""
-        current = task()
-        cursor = task_cursor()
-        pickler = RowPickler()
-        for record in records:
-            place = b""
-            # Without a record, the cursor knows only the batch from which this one derives.
-            if self.keeps_places and (mark := cursor.mark(is_durable=False)).record is not msgspec.UNSET:
-                place = _encode_place(mark.position(), current.bad_records)
-
-            parts = (*record, *record.values()) if type(record) is dict else (record,)
-            data = pickler.dump_flat(record) if IMMUTABLE.issuperset(map(type, parts)) else pickler.dump(record)
-            yield _Context(current.split, current.whole_split), place, data
+            if pickles:
+                yield self.batch_of_pickles(pickles, places, context)
 
 
-def _batch_of_pickles(pickles: Sequence[bytes], *, places: Sequence[bytes], context: _Context) -> pa.RecordBatch:
-    columns = {_PICKLE: binary_column(pickles, pa.large_binary()), _PLACE: binary_column(places)}
-    return batch_of(columns | {_CONTEXT: context.column(len(pickles))}, len(pickles))
+def _current_place() -> bytes:
+    mark = task_cursor().mark(is_durable=False)
+    # Without a record, the cursor knows only the batch from which this one derives.
+    return b"" if mark.record is msgspec.UNSET else _encode_place(mark.position(), task().bad_records)
 
 
 class SendKnownFields(OnBatches, frozen=True):
@@ -233,6 +237,10 @@ def _runs_in(batches: Iterable[pa.RecordBatch], fields: KnownFields) -> Iterator
         if FIELDS_COLUMN in batch.schema.names:
             for sent_fields in _unpickled(batch.column(FIELDS_COLUMN)):
                 add_known_fields(fields, sent_fields)
+            continue
+
+        if _CONTEXT not in batch.schema.names:
+            yield _Run(_Context(task().whole_split, task().whole_split), batch)
             continue
 
         contexts = batch.column(_CONTEXT)

@@ -20,24 +20,16 @@ from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.materialized import EncodeRecords
 from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.operators import (
-    ByPosition,
     ChunksByFile,
     Fused,
     Head,
-    Load,
-    MarkSplits,
     Operator,
-    RestoreSplits,
-    Store,
     ToCount,
     ToLines,
     ToOutput,
-    Ungroup,
-    partition_by_branch,
 )
 from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.records.columns import ChunksToOutput, CopyRecords, Projector
-from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.known_types import ToKnownTypes
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -51,8 +43,8 @@ from jobrunner.protocol.values import ResourceRequest
 # The limit per input of a stage, which has two inputs if it is a join.
 BRANCHES_MAX = (EDGES_MAX - 1) // 2
 
-# Dividing records evenly takes two more stages for each branch. With more branches, a job would have too many stages.
-_SAMPLED_BRANCHES_MAX = 250
+# Dividing rows evenly takes another stage for each branch. With more branches, a job would have too many stages.
+_EVEN_BRANCHES_MAX = 250
 
 # A small input that may cause much work gets at most this many tasks, since each of them may read all of it.
 _USEFUL_TASKS_MAX = 64
@@ -66,7 +58,7 @@ _NAME_CHARS_MAX = 22
 class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
 
-    partition: TotalOrder | Callable[[bytes, int], int] | None = None
+    partition: TotalOrder | None = None
     tasks: int = 0  # 0 means the run's number of reducers.
     sort_values: bool = False
     keeps_order: bool = False  # The parents have partitioned their batches by range, so they must not be regrouped.
@@ -136,19 +128,6 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
     def with_step(self, step: FieldStep) -> "Branch":
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
-
-    def ending_with(self, last: Operator, call: CallSite | None = None) -> "Branch":
-        """Append the last operator. If it passes records to the next stage, also send the field names seen."""
-        branch = self.then(last, call)
-        if self.tracks_fields and isinstance(last, Store | ByPosition):
-            return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
-        return branch
-
-    def receiving_fields(self, senders: Sequence["Branch"]) -> "Branch":
-        """Make a new branch receive the field names that the `senders` have seen, even in dropped records."""
-        if any(sender.tracks_fields for sender in senders):
-            return self.then(ReceiveFields()).with_step(FieldStep())
-        return self
 
     def head(self, count: int, call: CallSite | None = None, *, offset: int = 0) -> "Branch":
         """Return the branch with only the first records of each task."""
@@ -319,7 +298,7 @@ class Stages:
 
     def close_all(self, branches: Sequence[Branch], last: Operator, call: CallSite | None = None) -> tuple[str, ...]:
         """Append the operator `last` to each branch, close the branches, and return the names of their stages."""
-        ended = [branch.ending_with(last.for_branch(position), call) for position, branch in enumerate(branches)]
+        ended = [branch.then(last.for_branch(position), call) for position, branch in enumerate(branches)]
         return tuple(map(self.close, ended))
 
     def shared(self, branches: Sequence[Branch], *, with_splits: bool = False) -> list[Branch]:
@@ -338,33 +317,25 @@ class Stages:
         return self.stored(branch)
 
     def _stored_with_splits(self, branch: Branch) -> Branch:
-        if branch.gives_batches:
-            from jobrunner.dataset.tables.exchange import AddSplitColumn, RemoveSplitColumn
-
-            restored = self.stored(branch.then(AddSplitColumn())).then(RemoveSplitColumn())
-        else:
-            restored = self.stored(branch.then(MarkSplits())).then(RestoreSplits())
-        return replace(restored, knows_splits=True)
+        return replace(self._stored(branch, keeps_splits=True), knows_splits=True)
 
     def stored(self, branch: Branch) -> Branch:
         """Store a branch's records, and return a branch that loads them, which several consumers can extend."""
-        if not branch.gives_batches:
-            return self.stored_records(branch)
+        return branch if _only_loads(branch) else self._stored(branch)
+
+    def _stored(self, branch: Branch, store: Operator | None = None, *, keeps_splits: bool = False) -> Branch:
         from jobrunner.dataset.tables.exchange import LoadBatches, StoreBatches
 
-        return self._stored(branch, store=StoreBatches(), load=LoadBatches())
+        store = store or StoreBatches()
+        if branch.gives_batches and not keeps_splits:
+            # Field names are not sent along with plain batches, so keep the steps that track them.
+            parents = self.close_all([branch], store)
+            return replace(
+                Branch(parents=parents).then(LoadBatches()), steps=branch.steps, tracks_fields=branch.tracks_fields
+            )
 
-    def stored_records(self, branch: Branch) -> Branch:
-        return self._stored(branch, store=Store(), load=Load())
-
-    def _stored(self, branch: Branch, *, store: Operator, load: Operator) -> Branch:
-        if _only_loads(branch, load):
-            return branch
-        load_branch = Branch(parents=(self.close(branch.ending_with(store)),), operators=(load,))
-        # Field names are not sent along with batches, so keep the steps that track them.
-        if load_branch.gives_batches:
-            return replace(load_branch, steps=branch.steps, tracks_fields=branch.tracks_fields)
-        return load_branch.receiving_fields([branch])
+        senders = _sending([branch], keeps_splits=keeps_splits)
+        return _receiving(Branch(parents=self.close_all(senders, store)), [branch])
 
     def with_broadcasts(self, branch: Branch, stages: Sequence[str]) -> tuple[Branch, tuple[int, ...]]:
         """Return a branch that receives these stages, and their positions among its broadcast edges.
@@ -381,14 +352,14 @@ class Stages:
         """Merge branches until a single stage can read them all. See `gather` for `tasks`."""
         size = EDGES_MAX - 1
         while len(branches) > BRANCHES_MAX:
-            may_sample = len(branches) <= _SAMPLED_BRANCHES_MAX
+            is_even = len(branches) <= _EVEN_BRANCHES_MAX
             groups = [branches[start : start + size] for start in range(0, len(branches), size)]
-            branches = [self.gather(group, tasks=tasks, may_sample=may_sample) for group in groups]
+            branches = [self.gather(group, tasks=tasks, is_even=is_even) for group in groups]
         return branches
 
     def _with_closed_senders(self, branch: Branch, spread: Spread) -> Branch:
         """Add the stages that feed a result of `spread_branch`. See `dataset/spreading.py`."""
-        from jobrunner.dataset.spreading import SendJson, SendKnownFields, SendRecords, SendRows, receiver
+        from jobrunner.dataset.spreading import receiver
 
         receive, *following = _with_merged_projections(branch.operators)
         chain = _chain_for_any_task(following) if spread.is_automatic else ()
@@ -396,20 +367,9 @@ class Stages:
         sends_places_on = any(getattr(operator, "keeps_places", False) for operator in following)
         keeps_places = spread.is_automatic or sends_places_on or any(operator.policies for operator in following)
 
-        senders = []
-        for sender in spread.senders:
-            if receive.gives == "batches":
-                sender = sender.then(SendRows(keeps_places))
-            elif sender.gives_parsed_json:
-                sender = sender.then(SendJson(keeps_places))
-            else:
-                sender = sender.then(SendRecords(keeps_places))
-
-            if sender.tracks_fields:
-                sender = sender.then(SendKnownFields(sender.steps))
-            if spread.is_automatic:
-                sender = sender.with_useful_tasks(_USEFUL_TASKS_MAX)
-            senders.append(sender)
+        senders = _sending(spread.senders, keeps_splits=True, keeps_places=keeps_places)
+        if spread.is_automatic:
+            senders = [sender.with_useful_tasks(_USEFUL_TASKS_MAX) for sender in senders]
 
         parents = self._in_even_ranges(self.limit_fan_in(senders), replace(spread.call, step="ranges"))
         return replace(branch, parents=parents, operators=(receiver(receive.gives, chain), *rest))
@@ -420,20 +380,23 @@ class Stages:
         numbered = self.numbered(branches, lambda _, edge, position: EvenRanges(edge, position), call)
         return tuple(map(self.close, numbered))
 
-    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, may_sample: bool = True) -> Branch:
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, is_even: bool = True) -> Branch:
         """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer.
 
-        Without `may_sample`, records get one task per branch instead.
+        Without `is_even`, it has one task per branch instead.
         """
-        if not all(branch.gives_batches for branch in branches):
-            parents = self.close_all(branches, Store() if tasks == 1 else ByPosition())
-            shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
-            if not tasks and not may_sample:
-                shuffle = ShuffleOptions(partition=partition_by_branch, tasks=len(branches))
-            return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving_fields(branches)
-        from jobrunner.dataset.tables.exchange import LoadBatches, StoreBatches
+        from jobrunner.dataset.tables.exchange import ByBranch, LoadBatches, StoreBatches
 
-        parents = self.close_all(branches, StoreBatches()) if tasks == 1 else self._in_even_ranges(branches, None)
+        if not all(branch.gives_batches for branch in branches):
+            return _receiving(self.gather(_sending(branches), tasks=tasks, is_even=is_even), branches)
+
+        if tasks == 1:
+            parents = self.close_all(branches, StoreBatches())
+        elif is_even:
+            parents = self._in_even_ranges(branches, None)
+        else:
+            parents = self.close_all(branches, ByBranch())
+            tasks = len(branches)
         return Branch(parents=parents, shuffle=ShuffleOptions(tasks=tasks, keeps_order=True)).then(LoadBatches())
 
     def numbered(
@@ -451,15 +414,13 @@ class Stages:
         from jobrunner.dataset.tables import exchange
 
         rescans = list(map(rescan, branches))
-        uses_headers = not any(rescans) and all(
-            branch.gives_batches and not _only_loads(branch, exchange.LoadBatches()) for branch in branches
-        )
+        uses_headers = not any(rescans) and not any(map(_only_loads, branches))
         count_stages = list[str]()
         counted = []
         for branch, repeated in zip(branches, rescans, strict=True):
             count = exchange.CountRows() if branch.gives_batches else exchange.CountRecords()
             if uses_headers:
-                counted.append(self._stored(branch, store=exchange.StoreAndCount(), load=exchange.LoadBatches()))
+                counted.append(self._stored(branch, exchange.StoreAndCount()))
                 count_stages += counted[-1].parents
             elif repeated is None:
                 counted.append(self.stored(branch))
@@ -478,25 +439,49 @@ class Stages:
         return numbered
 
 
-def _only_loads(branch: Branch, load: Operator) -> bool:
-    operator_types = [type(operator) for operator in branch.operators if not isinstance(operator, ReceiveFields)]
-    return branch.shuffle is None and operator_types == [type(load)] and not branch.broadcasts
+def _only_loads(branch: Branch) -> bool:
+    """Return whether a branch gives what its parent has stored, and nothing else."""
+    from jobrunner.dataset.spreading import Receive
+    from jobrunner.dataset.tables.exchange import LoadBatches
+
+    loads = list(map(type, branch.operators)) in ([LoadBatches], [Receive])
+    return loads and branch.shuffle is None and not branch.broadcasts and not branch.knows_splits
+
+
+def _sending(branches: Sequence[Branch], *, keeps_splits: bool = False, keeps_places: bool = False) -> list[Branch]:
+    """Turn the rows of each branch into batches for `_receiving`, followed by the field names that it has seen."""
+    from jobrunner.dataset.spreading import Send, SendJson, SendKnownFields, SendRecords, SendRows
+
+    are_batches = all(branch.gives_batches for branch in branches)
+    senders = []
+    for branch in branches:
+        send: type[Send] = SendJson if branch.gives_parsed_json else SendRecords
+        sender = branch.then((SendRows if are_batches else send)(keeps_splits, keeps_places))
+        senders.append(sender.then(SendKnownFields(sender.steps)) if sender.tracks_fields else sender)
+    return senders
+
+
+def _receiving(branch: Branch, senders: Sequence[Branch]) -> Branch:
+    """Make a new branch start with the rows and field names that `_sending` has made of the `senders`."""
+    from jobrunner.dataset.spreading import receiver
+
+    return replace(
+        branch,
+        operators=(receiver("batches" if all(sender.gives_batches for sender in senders) else "records"),),
+        steps=(FieldStep(),),  # For the field names that it receives.
+        tracks_fields=any(sender.tracks_fields for sender in senders),
+    )
 
 
 def spread_branch(spread: Spread, *, tasks: int = 0) -> Branch:
     """Return a branch whose tasks get equally many of the senders' rows, in order. By default, it fills the slots."""
-    from jobrunner.dataset.spreading import receiver
-
-    senders = spread.senders
-    return Branch(
+    branch = Branch(
         spread=spread,
         shuffle=ShuffleOptions(tasks=tasks, keeps_order=True, is_spread=True, may_coalesce=spread.is_automatic),
-        operators=(receiver("batches" if all(sender.gives_batches for sender in senders) else "records"),),
         calls=() if spread.is_automatic else (spread.call,),
-        knows_splits=all(sender.source is not None or sender.knows_splits for sender in senders),
-        steps=(FieldStep(),),  # For the field names that it receives.
-        tracks_fields=any(sender.tracks_fields for sender in senders),
+        knows_splits=all(sender.source is not None or sender.knows_splits for sender in spread.senders),
     )
+    return _receiving(branch, spread.senders)
 
 
 def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:

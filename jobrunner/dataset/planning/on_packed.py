@@ -1,4 +1,4 @@
-"""Plans sort, distinct, join, window functions and aggregates for records that have no schema.
+"""Plans sort, shuffle, distinct, join, window functions and aggregates for records that have no schema.
 
 The records are first *packed* into Arrow batches, beside their encoded keys. The operators for rows with a schema can
 then process them, and give them the same order. See `records/transport.py`.
@@ -67,6 +67,8 @@ class PackedPlanner:
         match node:
             case nodes.SortNode():
                 return [self._sort(node, *inputs)]
+            case nodes.ShuffleNode():
+                return [self._random_order(node, *inputs)]
             case nodes.DistinctNode():
                 return [self._distinct(node, *inputs, is_ordered=is_ordered)]
             case nodes.AggregateNode():
@@ -122,6 +124,12 @@ class PackedPlanner:
             stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
             branch = self._sorted(node, stored, SortKey(ORDER))
         return self._with_summary(node, branch, summary, Unpack)
+
+    def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
+        parents = self._packed(node, branches, Pack((StoreBatches(),)))
+        stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
+        branch = self._tables.sorted_branch(self._tables.random_order(node, TypedBranches(stored, {})))
+        return self._with_summary(node, branch, self._summary(node, parents), Unpack)
 
     def _distinct(self, node: nodes.DistinctNode, branches: Branches, *, is_ordered: bool) -> Branch:
         drop_repeats = FoldRows(_FIRST_OF_EACH_KEY) if node.order is None else FirstInOrder(is_sorted=False)

@@ -35,7 +35,7 @@ from jobrunner.dataset.expressions.tree import (
     substitute,
 )
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Ungroup
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords
 from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, Projection, edges_of, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Spread, Stages, spread_branch
 from jobrunner.dataset.planning.estimates import Estimates
@@ -44,7 +44,6 @@ from jobrunner.dataset.planning.known_types import TypeKeeper
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, ProjectFields, ToChunks, Where
-from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.folds import unchanged
 from jobrunner.dataset.records.known_types import FilterMarkedRows
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -96,8 +95,6 @@ class RecordPlanner:
                 return [branch for branches in inputs for branch in branches]
             case nodes.LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
-            case nodes.ShuffleNode():
-                return [self._random_order(node, inputs[0])]
             case nodes.RepartitionNode():
                 return self.repartition(node, inputs[0])
             case nodes.SampleNode():
@@ -108,7 +105,7 @@ class RecordPlanner:
                 return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
             case _ if polars_calls_in(node.expressions) and not self._plan.is_typed(*node.inputs):
                 return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
-            case nodes.SortNode() | nodes.DistinctNode() | nodes.JoinNode() | nodes.WindowNode():
+            case nodes.SortNode() | nodes.DistinctNode() | nodes.JoinNode() | nodes.WindowNode() | nodes.ShuffleNode():
                 return self._compile_packed(node, inputs, is_ordered)
             case nodes.AggregateNode():
                 (branch,) = self._compile_packed(node, inputs, is_ordered)
@@ -260,20 +257,6 @@ class RecordPlanner:
             return branch
         projection = ProjectFields(Projection(converted), "aggregate", marks_floats=self.types.has_marks(node))
         return self.in_chunks(branch, None).then(projection)
-
-    def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
-        from jobrunner.dataset.tables.exchange import ByRandomKey
-
-        seed = node.draw_seed()
-        merged = self._stages.limit_fan_in(branches)
-        keyed = self._stages.numbered(merged, lambda _, edge, position: ByRandomKey(edge, position, seed), node.call)
-        parents = []
-        for branch in keyed:
-            if branch.tracks_fields:
-                branch = branch.then(SendFields(branch.steps, has_keys=True))
-            parents.append(self._stages.close(branch))
-        reduce_branch = Branch(parents=tuple(parents), shuffle=ShuffleOptions(partition=TotalOrder()))
-        return reduce_branch.then(Ungroup(), node.call).receiving_fields(keyed)
 
     def sample(
         self,

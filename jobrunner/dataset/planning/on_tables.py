@@ -167,7 +167,7 @@ class TablePlanner:
             case nodes.LimitNode():
                 return partial(self._limit, node)
             case nodes.ShuffleNode():
-                return partial(self._random_order, node)
+                return partial(self.random_order, node)
             case nodes.RepartitionNode():
                 return partial(self._repartition, node)
             case nodes.SampleNode():
@@ -400,7 +400,7 @@ class TablePlanner:
         table = self.in_order(table)
         return TypedBranches(self._records.with_row_index(node, table.branches), {node.name: pa.int64(), **table.types})
 
-    def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
+    def random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
         name = self._new_hidden_name()
         seed = node.draw_seed()

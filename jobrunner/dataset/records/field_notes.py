@@ -1,12 +1,11 @@
-"""The operators that save the field names of records, and pass them between stages. See `dataset/fields.py`."""
+"""The operators that save the field names of records. See `dataset/fields.py`."""
 
-from collections import deque
 from collections.abc import Collection, Iterator
 from itertools import chain
 from typing import Any
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
+from jobrunner.dataset.fields import KnownFields
 from jobrunner.dataset.operators import Operator
 from jobrunner.engine.functions.context import dismiss, task
 
@@ -118,44 +117,3 @@ def _has_path(value: object, path: tuple[str, ...]) -> bool:
 
     row = as_row(value) or {}
     return path[0] in row and (len(path) == 1 or _has_path(row[path[0]], path[1:]))
-
-
-class _SentFields(list[KnownFields]):
-    """A marker record that carries a task's known fields to the next stage."""
-
-
-class SendFields(Operator, frozen=True):
-    """Pass the pairs through, and append a pair with the known fields. Its key is None unless `has_keys`."""
-
-    steps: tuple[FieldStep, ...]
-    has_keys: bool
-
-    def run(self, items: Iterator[object]) -> Iterator[object]:
-        yield from items
-        yield b"" if self.has_keys else None, _SentFields([known_fields(self.steps)])
-
-
-class ReceiveFields(Operator, frozen=True):
-    """Remove the markers of `SendFields`, and record their fields for the stage's first `FieldStep`."""
-
-    def run(self, items: Iterator[object]) -> Iterator[object]:
-        fields: KnownFields = {}
-        records = _without_sent_fields(items, fields)
-
-        def received() -> KnownFields:
-            # Drain the input, because a limit may have stopped before the markers.
-            deque(records, maxlen=0)
-            return fields
-
-        task().noted_fields[0] = received
-        # The chain keeps a consumer from closing the generator, which `received` still needs.
-        return chain(records)
-
-
-def _without_sent_fields(records: Iterator[object], fields: KnownFields) -> Iterator[object]:
-    """Yield the records of an earlier stage without the markers of `SendFields`, which are added to `fields`."""
-    for record in records:
-        if type(record) is _SentFields:
-            add_known_fields(fields, *record)
-        else:
-            yield record

@@ -1,4 +1,4 @@
-"""The operators that take records to the table operators and back, for sort, distinct, join and windows.
+"""The operators that take records to the table operators and back, for sort, shuffle, distinct, join and windows.
 
     chunks ─► Pack ─► keys and packed records ─► table operators ─► Unpack ─► chunks
                └─ headers ─► MergeSummaries ─ broadcast ─────────────┘

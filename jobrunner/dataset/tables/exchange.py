@@ -4,7 +4,6 @@ An *edge* is the input from one other stage. A *branch* is one of the stages who
 An operator's `takes` and `gives` name the form of its input and output items. "partitioned" items are `Part`s.
 """
 
-import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, count, pairwise
 from typing import Any
@@ -17,7 +16,6 @@ from jobrunner.data.columns.arrow import (
     Mask,
     Words,
     batch_of,
-    binary_column,
     number_column,
     numbers_of,
     offsets_of,
@@ -53,7 +51,6 @@ KEY = f"{HIDDEN_PREFIX}key"  # The encoded key of a record without a schema.
 # A batch with this column describes the rows, and has none. It is not counted, and goes to the first range.
 FIELDS_COLUMN = f"{HIDDEN_PREFIX}fields"
 
-_SPLIT_COLUMN = f"{HIDDEN_PREFIX}split"
 _BUCKETS_MAX = 64
 
 # A position has the branch in its top bits, then the task, and then the row.
@@ -104,27 +101,13 @@ class StoreBatches(Partitioner, frozen=True):
         return ((0, batch) for batch in items)
 
 
-class AddSplitColumn(OnBatches, frozen=True):
-    """Add a column with the current `task().split`, so that a later stage can restore it."""
+class ByBranch(Partitioner, frozen=True):
+    """Send all batches to the partition with the number of their branch, in order."""
 
-    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in items:
-            split = binary_column([pickle.dumps(task().split)])
-            splits = pa.DictionaryArray.from_arrays(number_column(np.zeros(len(batch), np.int32)), split)
-            yield with_columns(batch, {_SPLIT_COLUMN: splits})
+    branch: int = 0
 
-
-class RemoveSplitColumn(OnBatches, frozen=True):
-    """Remove the column of `AddSplitColumn`, and set `task().split` to its value for each run of rows."""
-
-    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in items:
-            splits = batch.column(_SPLIT_COLUMN)
-            starts = np.flatnonzero(np.diff(numbers_of(splits.indices), prepend=-1)).tolist()
-            for start, end in pairwise([*starts, len(batch)]):
-                task().split = pickle.loads(splits[start].as_py())
-                yield batch.drop_columns([_SPLIT_COLUMN])[start:end]
-        task().split = task().whole_split
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        return ((self.branch, batch) for batch in items)
 
 
 # --- by hash ---------------------------------------------------------------------------------------------------------
@@ -327,19 +310,8 @@ def _random_words(seed: int, numbers: Integers) -> Words:
     return mix(start + numbers.view(np.uint64) * _SPLITMIX_INCREMENT)
 
 
-class ByRandomKey(RowNumbers, frozen=True):
-    """Give each record a unique pseudorandom key, which depends only on the seed and the record's index."""
-
-    seed: int
-
-    def run(self, items: Iterator[object]) -> Iterator[tuple[int, object]]:
-        starts = count(self.first_row_index(), _RANDOM_BLOCK_RECORDS)
-        keys = (_random_words(self.seed, np.arange(start, start + _RANDOM_BLOCK_RECORDS)) for start in starts)
-        return zip(chain.from_iterable(words.view(np.int64).tolist() for words in keys), items, strict=False)
-
-
 class AddRandomKey(RowNumbers, frozen=True):
-    """Add the keys of `ByRandomKey` as a column."""
+    """Add a column of unique pseudorandom keys, which depend only on the seed and the row's index."""
 
     seed: int
     name: str

@@ -5,6 +5,7 @@ import math
 import threading
 from collections import Counter
 from pathlib import Path
+from unittest.mock import patch
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -12,6 +13,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.planning import branches, estimates, spreading
+from jobrunner.dataset.records.grouping import MapGroups
+from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.graph.stages import graph_of
 from jobrunner.master.service.validation import STAGES_MAX
 
@@ -313,14 +316,25 @@ def union_of_maps(sources: int) -> jr.Dataset:
     return jr.Dataset.union(*days)
 
 
-def test_grouping_a_year_of_sources_stays_within_the_limit_of_stages() -> None:
-    plan = union_of_maps(365).groupby("id").aggregate(rows=jr.Count()).explain()
+@pytest.mark.parametrize("sources", [250, 700])
+def test_grouping_many_sources_stays_within_the_limit_of_stages(sources: int) -> None:
+    plan = union_of_maps(sources).groupby("id").aggregate(rows=jr.Count()).explain()
     stages = [line for line in plan.splitlines() if not line.startswith(" ")]
     assert len(stages) <= STAGES_MAX
 
 
-def test_sources_that_are_merged_without_a_sample_keep_their_order(monkeypatch) -> None:
-    monkeypatch.setattr(branches, "_SAMPLED_BRANCHES_MAX", 5)
+def test_sources_that_are_merged_without_a_count_keep_their_order(monkeypatch) -> None:
+    monkeypatch.setattr(branches, "_EVEN_BRANCHES_MAX", 5)
     rows = union_of_maps(13).filter(IS_EARLY)
     assert rows.aggregate(ids=jr.Collect("id")).collect(inline=True, reducers=3) == [{"ids": list(range(26))}]
     assert rows.with_row_index("index").collect(**RUN) == [{"index": id, "id": id} for id in range(26)]
+
+
+def test_only_map_groups_shuffles_pairs() -> None:
+    rows = union_of_maps(13).filter(IS_EARLY).with_row_index("index").shuffle(seed=1).limit(20)
+    counts = rows.union(rows).groupby(lambda row: row["id"] % 2).aggregate(ids=jr.Collect("id"))
+    with patch.object(GraphBuilder, "reduce", autospec=True, side_effect=GraphBuilder.reduce) as reduce:
+        counts.groupby("key").map_groups(lambda key, group: group).explain()
+
+    functions = [call.args[2] for call in reduce.call_args_list]
+    assert [type(function.operators[0]) for function in functions if function.takes != "stored"] == [MapGroups]
