@@ -812,7 +812,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if seed is not None:
             _check_count("seed", seed, minimum=0)
-        return new_dataset(nodes.ShuffleNode(call_site("shuffle", f"seed={seed}"), (self._node,), seed))
+        return new_dataset(nodes.RandomOrderNode(call_site("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 

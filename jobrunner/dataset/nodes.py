@@ -210,7 +210,7 @@ class SampleNode(RowChoiceNode, frozen=True, eq=False):
         return replace(SOME_ROWS, selectivity=self.fraction)
 
 
-class ShuffleNode(RowChoiceNode, frozen=True, eq=False):
+class RandomOrderNode(RowChoiceNode, frozen=True, eq=False):
     seed: int | None
 
     uses = (InputUse(InputRole.RANDOMIZED, OrderUse.OBSERVED, reads=(), shuffles=True),)

@@ -588,7 +588,7 @@ def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] | None =
     return list(order)
 
 
-def use_counts(nodes: Iterable[Node]) -> Counter[Node]:
+def count_consumers(nodes: Iterable[Node]) -> Counter[Node]:
     """Return how often each node is the input of one of these."""
     return Counter(source for node in nodes for source in node.inputs)
 

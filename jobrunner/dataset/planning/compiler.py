@@ -249,7 +249,7 @@ class Compiler:
         output = output_of(self.plan.root)
 
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
-        uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
+        consumer_counts = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
         join_tasks = {join: useful_tasks(self.plan, join, self.estimates) for join in joins_of(self.plan.root)}
         busy_joins = [join for join, tasks in join_tasks.items() if tasks]
@@ -272,7 +272,7 @@ class Compiler:
                 self._spread(node)
 
             branches = self._branches_of(node)
-            if uses[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
+            if consumer_counts[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
                 # Store the records for later stages. User functions on a source must still see their `task().split`.
                 with_splits = not node.inputs and node in function_inputs
                 self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))

@@ -22,7 +22,7 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.lineage import RowSchema
 from jobrunner.dataset.nodes import reads_of
-from jobrunner.dataset.plan import HIDDEN_PREFIX, Node, PlanEdge, Schemas, edges_of, topological, use_counts
+from jobrunner.dataset.plan import HIDDEN_PREFIX, Node, PlanEdge, Schemas, count_consumers, edges_of, topological
 
 # At most this many conditions of later filters pass a node, so that planning time stays in proportion to the plan.
 MOVING_CONDITIONS_MAX = 32
@@ -84,10 +84,10 @@ def source_hints(
     if not has_filters(root):
         return {node: [] for node in reads_of(root)}
 
-    uses = use_counts(topological(root))
+    consumer_counts = count_consumers(topological(root))
 
     def translate(edge: PlanEdge, condition: Expression) -> Expression:
-        if edge.node.functions or uses[edge.source] > 1:
+        if edge.node.functions or consumer_counts[edge.source] > 1:
             return UNKNOWN_COLUMN
         names = {name: input_column(edge, name) or UNKNOWN_COLUMN.name for name in columns_in(condition)}
         return renamed(condition, names)

@@ -80,12 +80,12 @@ class _FilterPlanner:
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
         self._estimates = Estimates(plan)
-        self._uses = Counter[Node]()
+        self._consumer_counts = Counter[Node]()
         self._row_estimates: dict[Node, _RowEstimate] = {}
         self._filters: dict[_Edge, list[tuple[_FilterPlace, KeySetNode]]] = defaultdict(list)
         self._key_sets: dict[Node, KeySetNode] = {}  # By join. They get their input when the plan is rewritten.
         for node in topological(plan.root):
-            self._uses.update(node.inputs)
+            self._consumer_counts.update(node.inputs)
             self._row_estimates[node] = self._estimate_rows(node)
         broadcasts = sum(not plan.shuffles(join) for join in joins_of(plan.root))
         self._spare_edges = EDGES_MAX - 1 - broadcasts  # Each filter takes one of a stage's EDGES_MAX inputs.
@@ -155,7 +155,7 @@ class _FilterPlanner:
 
     def _places_before(self, place: _FilterPlace) -> list[_FilterPlace]:
         node = place.source
-        if self._uses[node] > 1 or node.functions or not self._plan.is_typed(*node.inputs):
+        if self._consumer_counts[node] > 1 or node.functions or not self._plan.is_typed(*node.inputs):
             return []
 
         places = []

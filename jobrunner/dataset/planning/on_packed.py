@@ -67,7 +67,7 @@ class PackedPlanner:
         match node:
             case nodes.SortNode():
                 return [self._sort(node, *inputs)]
-            case nodes.ShuffleNode():
+            case nodes.RandomOrderNode():
                 return [self._random_order(node, *inputs)]
             case nodes.DistinctNode():
                 return [self._distinct(node, *inputs, is_ordered=is_ordered)]
@@ -125,7 +125,7 @@ class PackedPlanner:
             branch = self._sorted(node, stored, SortKey(ORDER))
         return self._with_summary(node, branch, summary, Unpack)
 
-    def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
+    def _random_order(self, node: nodes.RandomOrderNode, branches: Branches) -> Branch:
         parents = self._packed(node, branches, Pack((StoreBatches(),)))
         stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
         branch = self._tables.sorted_branch(self._tables.random_order(node, TypedBranches(stored, {})))

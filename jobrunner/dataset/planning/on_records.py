@@ -105,7 +105,13 @@ class RecordPlanner:
                 return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
             case _ if polars_calls_in(node.expressions) and not self._plan.is_typed(*node.inputs):
                 return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
-            case nodes.SortNode() | nodes.DistinctNode() | nodes.JoinNode() | nodes.WindowNode() | nodes.ShuffleNode():
+            case (
+                nodes.SortNode()
+                | nodes.DistinctNode()
+                | nodes.JoinNode()
+                | nodes.WindowNode()
+                | nodes.RandomOrderNode()
+            ):
                 return self._compile_packed(node, inputs, is_ordered)
             case nodes.AggregateNode():
                 (branch,) = self._compile_packed(node, inputs, is_ordered)
@@ -132,9 +138,9 @@ class RecordPlanner:
 
     def used_fields(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""
-        if node not in self._plan.used or self._plan.is_typed(node):
+        if node not in self._plan.used_columns or self._plan.is_typed(node):
             return None
-        return tuple(sorted(self._plan.used[node]))
+        return tuple(sorted(self._plan.used_columns[node]))
 
     def in_chunks(self, branch: Branch, used: tuple[str, ...] | None, *, keeps_positions: bool = True) -> Branch:
         """If a branch gives single records, collect them in chunks. See `ToChunks`."""

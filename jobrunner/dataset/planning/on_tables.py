@@ -166,7 +166,7 @@ class TablePlanner:
                 return partial(self._sort, node.key, node.descending, call=node.call)
             case nodes.LimitNode():
                 return partial(self._limit, node)
-            case nodes.ShuffleNode():
+            case nodes.RandomOrderNode():
                 return partial(self.random_order, node)
             case nodes.RepartitionNode():
                 return partial(self._repartition, node)
@@ -275,7 +275,7 @@ class TablePlanner:
 
         # Name only the columns that change. `to_pruned_table` drops those that are no longer used.
         result_types = self._plan.row_schemas[node].types
-        used = self._plan.used.get(node, result_types)
+        used = self._plan.used_columns.get(node, result_types)
         computed = {name: expression for name, expression in node.projection.computed.items() if name in used}
         renamed = {old: new for old, new in node.projection.renamed.items() if old in table.types}
         if not computed and not renamed:
@@ -400,7 +400,7 @@ class TablePlanner:
         table = self.in_order(table)
         return TypedBranches(self._records.with_row_index(node, table.branches), {node.name: pa.int64(), **table.types})
 
-    def random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
+    def random_order(self, node: nodes.RandomOrderNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
         name = self._new_hidden_name()
         seed = node.draw_seed()

@@ -25,13 +25,13 @@ from jobrunner.dataset.plan import (
     Node,
     PlanEdge,
     Projection,
+    count_consumers,
     edges_of,
     only_filters_or_projects,
     ordered_nodes,
     rewritten,
     topological,
     trace_back,
-    use_counts,
 )
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.key_filters import with_key_filters
@@ -43,7 +43,10 @@ from jobrunner.dataset.planning.struct_fields import prune_struct_fields
 
 def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Apply all rules. With `is_ordered`, the order of the result can be observed."""
-    for rewrite in (_with_comparable_uuids, partial(_with_pinned_strategies, is_ordered=is_ordered), *REWRITES):
+    plan = replace(plan, root=_with_comparable_uuids(plan))
+    plan = replace(plan, root=_with_pinned_strategies(plan, is_ordered=is_ordered))
+
+    for rewrite in REWRITES:
         root = rewrite(plan)
         assert isinstance(root, Node), f"{rewrite} must return a node, or else it belongs in DECISIONS"
         plan = replace(plan, root=root)
@@ -81,13 +84,13 @@ def repeat_scans(plan: ResolvedPlan) -> Node:
 
 def merge_unions(plan: ResolvedPlan) -> Node:
     """Turn nested unions into one, so that the rows of each input are converted only once."""
-    uses = use_counts(topological(plan.root))
+    consumer_counts = count_consumers(topological(plan.root))
     unions = {node for node in topological(plan.root) if isinstance(node, nodes.UnionNode)}
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         merged = list[Node]()
         for source, new_source in zip(node.inputs, inputs, strict=True):
-            is_nested = node in unions and source in unions and uses[source] == 1
+            is_nested = node in unions and source in unions and consumer_counts[source] == 1
             merged += new_source.inputs if is_nested and plan.is_typed(node) == plan.is_typed(source) else [new_source]
         return plan.with_inputs(node, tuple(merged))
 
@@ -96,12 +99,12 @@ def merge_unions(plan: ResolvedPlan) -> Node:
 
 def limit_sorts(plan: ResolvedPlan) -> Node:
     """Turn a sort that is followed by a limit into a top-N, unless that would call its key function again."""
-    uses = use_counts(topological(plan.root))
+    consumer_counts = count_consumers(topological(plan.root))
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.LimitNode) and isinstance(inputs[0], nodes.SortNode):
             count = node.offset + node.count
-            would_repeat_calls = uses[node.inputs[0]] > 1 and bool(inputs[0].functions)
+            would_repeat_calls = consumer_counts[node.inputs[0]] > 1 and bool(inputs[0].functions)
             if count <= TOP_RECORDS_MAX and not would_repeat_calls:
                 inputs = (plan.copy(inputs[0], count=count),)
         return plan.with_inputs(node, inputs)
@@ -111,12 +114,12 @@ def limit_sorts(plan: ResolvedPlan) -> Node:
 
 def skip_sorts_before_distinct(plan: ResolvedPlan) -> Node:
     """Let a `distinct` of sorted records choose the first of each key itself, which saves the shuffle of the sort."""
-    uses = use_counts(topological(plan.root))
+    consumer_counts = count_consumers(topological(plan.root))
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.DistinctNode) and isinstance(sort := inputs[0], nodes.SortNode):
             names_fields = node.key.columns and sort.key.columns and not (node.functions or sort.functions)
-            if names_fields and uses[node.inputs[0]] == 1 and not plan.is_typed(node):
+            if names_fields and consumer_counts[node.inputs[0]] == 1 and not plan.is_typed(node):
                 return plan.copy(node, inputs=sort.inputs, order=sort.key, descending=sort.descending)
         return plan.with_inputs(node, inputs)
 
@@ -130,7 +133,7 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
     """Find the columns or fields of each node that later nodes use, so that no others are read, computed or stored."""
     start = {EVERY_COLUMN} if plan.needs_result else set()
     used = trace_back(plan.root, start, partial(_used_in_input, plan), plan.row_schemas)
-    return replace(plan, used={node: names for node, names in used.items() if EVERY_COLUMN not in names})
+    return replace(plan, used_columns={node: names for node, names in used.items() if EVERY_COLUMN not in names})
 
 
 def _used_in_input(plan: ResolvedPlan, edge: PlanEdge, used: Set[str]) -> Set[str]:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Expression, columns_in, conjuncts
 from jobrunner.dataset.lineage import Derivation
-from jobrunner.dataset.plan import CallSite, Node, PlanEdge, topological, use_counts
+from jobrunner.dataset.plan import CallSite, Node, PlanEdge, count_consumers, topological
 from jobrunner.dataset.planning.hints import (
     MOVING_CONDITIONS_MAX,
     implied_conditions,
@@ -35,7 +35,7 @@ class _Condition(msgspec.Struct, frozen=True, eq=False):
 def push_down_filters(plan: ResolvedPlan) -> Node:
     """Filter rows as early as possible, and give the sources their `hints`."""
     all_nodes = topological(plan.root)
-    uses = use_counts(all_nodes)
+    consumer_counts = count_consumers(all_nodes)
     incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
     # The conditions that cannot move to each node's inputs.
     remaining: dict[Node, list[_Condition]] = {}
@@ -43,7 +43,7 @@ def push_down_filters(plan: ResolvedPlan) -> Node:
     for node in reversed(all_nodes):
         remaining[node], per_input = _push_through_node(plan, node, incoming[node])
         for position, (source, conditions) in enumerate(zip(node.inputs, per_input, strict=True)):
-            if uses[source] == 1:
+            if consumer_counts[source] == 1:
                 incoming[source] = conditions
             else:
                 on_shared_inputs[node, position] = conditions

@@ -27,12 +27,12 @@ from jobrunner.dataset.plan import (
     Node,
     PlanEdge,
     Schemas,
+    count_consumers,
     downstream,
     edges_of,
     ordered_nodes,
     topological,
     trace_back,
-    use_counts,
 )
 from jobrunner.dataset.planning.hints import source_hints
 from jobrunner.dataset.scans.factory import begin_listing, is_file_scan, open_scan
@@ -52,7 +52,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     needs_result: bool = True  # False for a count, which uses no column of the root.
     needs_fields: bool = False  # Whether the field names of the root are stored, as for `materialize`.
     keeps_sources: bool = False  # Whether each source needs a stage of its own, as for a trial's `limit`.
-    used: Mapping[Node, Set[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
+    used_columns: Mapping[Node, Set[str]] = {}  # Those that later nodes use, for the nodes that may omit others.
     # The decisions of `skew.py`.
     rank_bounds: Mapping[Node, int] = {}  # The greatest rank of a window that later filters may keep.
     divided_windows: Mapping[Node, Sequence[WindowNode]] = {}  # With all the windows that each node computes.
@@ -110,7 +110,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     def columns(self, node: Node) -> list[str]:
         """Return the columns that a node with a schema must give, in order."""
         names = self.row_schemas[node].types
-        return list(filter(self.used[node].__contains__, names) if node in self.used else names)
+        return list(filter(self.used_columns[node].__contains__, names) if node in self.used_columns else names)
 
     def add(self, node: _Node) -> _Node:
         """Derive the schema of a new node from those of its inputs, and return the node."""
@@ -209,13 +209,13 @@ def _is_null_or_struct(data_type: pa.DataType) -> bool:
 
 def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, set[str]]:
     """Return the columns of each node that later nodes use. A node with several consumers gets EVERY_COLUMN."""
-    uses = use_counts(topological(root))
+    consumer_counts = count_consumers(topological(root))
 
     def step(edge: PlanEdge, names: Set[str]) -> Set[str]:
         # Renaming with a suffix depends on all columns of both sides.
         has_suffix = edge.use.is_join_side and any(side.lineage.suffix for side in edges_of(edge.node))
         keeps_all = EVERY_COLUMN in names and edge.lineage.others is not None
-        if keeps_all or has_suffix or uses[edge.source] > 1 or edge.use.role is InputRole.CHECKED:
+        if keeps_all or has_suffix or consumer_counts[edge.source] > 1 or edge.use.role is InputRole.CHECKED:
             return {EVERY_COLUMN}
 
         return edge.lineage.copied_from(names).union(edge.use.columns, edge.named_columns)

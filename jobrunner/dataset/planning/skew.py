@@ -85,7 +85,7 @@ def divide_windows(plan: ResolvedPlan) -> ResolvedPlan:
     estimates = Estimates(plan)
     consumers = _consumers(plan)
     divided = dict[Node, Sequence[WindowNode]]()
-    used = dict(plan.used)
+    used = dict(plan.used_columns)
     for windows in by_partition.values():
         if not all(_is_divisible(node) and node not in plan.rank_bounds for node in windows):
             continue
@@ -96,7 +96,7 @@ def divide_windows(plan: ResolvedPlan) -> ResolvedPlan:
                 # The last node computes the whole run, so the others only pass on its input.
                 divided[run[-1]] = run
                 used |= dict.fromkeys(run[:-1], frozenset(plan.columns(source)))
-    return replace(plan, divided_windows=divided, used=used)
+    return replace(plan, divided_windows=divided, used_columns=used)
 
 
 def _is_divisible(node: WindowNode) -> bool:
