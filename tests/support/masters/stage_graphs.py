@@ -10,6 +10,9 @@ from jobrunner.support.ids import StageName
 SHUFFLE, ONE_TO_ONE, BROADCAST = EdgeKind.SHUFFLE, EdgeKind.ONE_TO_ONE, EdgeKind.BROADCAST
 HEADERS = EdgeKind.HEADERS
 
+# A step of a master may be linear in the edges, so they must not grow faster than the stages.
+_DIAMOND_EDGES = 8
+
 
 def stage(name: str, tasks: int, *edges: tuple[str, EdgeKind], output: str = "", first_split: int = 0) -> StageSpec:
     """Return a reduce stage if there is a shuffle or header edge, else a map stage."""
@@ -97,12 +100,12 @@ def wide_fan(count: int, tasks: int) -> list[StageSpec]:
 
 
 def stacked_diamonds(count: int, tasks: int) -> list[StageSpec]:
-    """Return stages that each read as many preceding ones as they may, so the number of paths is exponential."""
+    """Return stages that each read several preceding ones, so the number of paths is exponential."""
     stages = [stage("s0", tasks)]
     for number in range(1, count):
         kind = SHUFFLE if number % 3 else ONE_TO_ONE
         # All readers of a stage must expect the same partitioning.
-        edges = [(f"s{source}", kind) for source in range(number - 1, -1, -3)][:EDGES_MAX]
+        edges = [(f"s{source}", kind) for source in range(number - 1, -1, -3)][:_DIAMOND_EDGES]
         stages.append(stage(f"s{number}", tasks, *edges, output="main" if number == count - 1 else ""))
     return stages
 
