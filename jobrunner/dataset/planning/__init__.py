@@ -17,6 +17,7 @@
     skew         the windows and distinct counts whose hot keys are divided among tasks
     spreading    where rows are spread over many tasks, for an expensive function or a join that multiplies them
     shared_sources  one stage for the many sources of a union
+    rescans      which scans of a source repeat another, so that its rows count as read once
     merging      the stages that follow if the rows are merged into a table
     field_tracking  where tasks record the field names of records, so that a misspelled name is detected
     known_types  the column types to keep where rows with a schema meet records without one

@@ -39,6 +39,7 @@ from jobrunner.dataset.planning.field_tracking import FieldTracker
 from jobrunner.dataset.planning.known_types import TypeKeeper, with_known_types
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
+from jobrunner.dataset.planning.rescans import find_rescans
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.shared_sources import with_shared_sources
 from jobrunner.dataset.planning.spreading import calls_that_may_be_uneven, nodes_to_spread, useful_tasks
@@ -229,7 +230,7 @@ class Compiler:
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
         self._joins = {join.key_set: join for join in joins_of(self.plan.root) if join.key_set}  # By their KeySetNode.
-        self._rescans = _rescans(topological(self.plan.root))
+        self._rescans = find_rescans(self.plan, before_limits=_nodes_before_limits(topological(self.plan.root)))
 
     @cached_property
     def _table_planner(self) -> TablePlanner:
@@ -416,15 +417,6 @@ def _nodes_before_limits(all_nodes: Sequence[Node]) -> set[Node]:
         if is_limit(node) or node in upstream:
             upstream.update(source for source in node.inputs if not any(use.shuffles for use in source.uses))
     return upstream
-
-
-def _rescans(all_nodes: Sequence[Node]) -> set[nodes.ReadNode]:
-    """Return all scans of each source but the one that is likely to read most of it. They share their call."""
-    before_limits = _nodes_before_limits(all_nodes)
-    reads = [node for node in all_nodes if isinstance(node, nodes.ReadNode)]
-    by_extent = sorted(reads, key=lambda read: (not read.is_for_checks, read not in before_limits, -len(read.hints)))
-    widest = {id(read.call): read for read in by_extent}
-    return set(reads).difference(widest.values())
 
 
 def _scan_notes(

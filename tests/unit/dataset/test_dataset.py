@@ -96,3 +96,18 @@ def test_rows_read_counts_a_source_once(plan: str, tmp_path: Path) -> None:
     pq.write_table(pa.table({"n": range(100)}), tmp_path / "in", row_group_size=10)
     rows = SCANNED_TWICE[plan](jr.read_parquet(tmp_path / "in"))
     assert rows.write_parquet(tmp_path / "out", inline=True, mappers=2, reducers=2).report.rows_read == 100
+
+
+@pytest.mark.parametrize("layout", ["row groups", "partitions", "delta"])
+def test_rows_read_adds_up_separate_parts_of_a_source(layout: str, tmp_path: Path) -> None:
+    table = pa.table({"day": [1] * 10 + [2] * 20 + [3] * 40, "n": range(70)})
+    if layout == "delta":
+        pytest.importorskip("deltalake").write_deltalake(tmp_path / "in", table, partition_by=["day"])
+    elif layout == "partitions":
+        pq.write_to_dataset(table, tmp_path / "in", partition_cols=["day"])
+    else:
+        pq.write_table(table, tmp_path / "in", row_group_size=10)
+
+    rows = (jr.read_delta if layout == "delta" else jr.read_parquet)(tmp_path / "in")
+    first, *others = (rows.filter(jr.col("day") == day) for day in (1, 2, 2))
+    assert first.union(*others).write_parquet(tmp_path / "out", inline=True).report.rows_read == 30
