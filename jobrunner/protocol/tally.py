@@ -17,13 +17,13 @@ The tally is replicated state, so it depends only on the order of the reports.
 
 import struct
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
 
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.protocol.client import OutputTotals, SubmitJob, add_output_files
+from jobrunner.protocol.client import EdgeKind, OutputTotals, StageSpec, SubmitJob, add_output_files
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
@@ -328,15 +328,17 @@ class JobTally(msgspec.Struct, array_like=True):
         """Whether some task has reported failed calls or a provisional error, which complete stages may confirm."""
         return bool(self.failing) or any(stage.provisional_errors for stage in self.stages.values())
 
-    def confirmed_error(self, parents: Mapping[str, Iterable[str]], complete: Container[str]) -> tuple[str, str] | None:
+    def confirmed_error(self, stages: Sequence[StageSpec], complete: Container[str]) -> tuple[str, str] | None:
         """Return the stage and message of a provisional error that can no longer be dismissed, or None.
 
-        `parents` has the sources of each stage's edges, in topological order.
+        `stages` are in topological order.
         """
         reporting = [name for name, stage in self.stages.items() if stage.provisional_errors]
         if not reporting:
             return None
 
+        parents = {str(stage.name): [edge.source for edge in stage.edges] for stage in stages}
+        cut_short = self._stages_cut_short(stages)
         dismissing = defaultdict[str, int](int)  # For each key, the stages that have dismissed it, as a bit mask.
         for position, name in enumerate(parents):
             for key in self.of_stage(name).dismissed:
@@ -344,12 +346,19 @@ class JobTally(msgspec.Struct, array_like=True):
 
         for name, downstream in _complete_with_parallel(reporting, parents, complete):
             for key, message in sorted(self.stages[name].provisional_errors.items(), key=itemgetter(1), reverse=True):
-                witnesses = dismissing[key]
-                if NO_SUCH_FIELD in message:
-                    witnesses |= dismissing[INPUT_LEFT_UNREAD]
-                if not witnesses & ~downstream:
+                may_come_later = name in cut_short and NO_SUCH_FIELD in message
+                if not (may_come_later or dismissing[key] & ~downstream):
                     return name, message
         return None
+
+    def _stages_cut_short(self, stages: Sequence[StageSpec]) -> set[str]:
+        """Return the stages that have seen only the first records of their input, because of a limit."""
+        cut_short = set[str]()
+        for stage in stages:
+            sources = {edge.source for edge in stage.edges if edge.kind is not EdgeKind.BROADCAST}
+            if INPUT_LEFT_UNREAD in self.of_stage(stage.name).dismissed or (sources and sources <= cut_short):
+                cut_short.add(stage.name)
+        return cut_short
 
     def failed_calls_error(
         self, parents: Mapping[str, Iterable[str]], complete: Container[str], submit: SubmitJob

@@ -109,7 +109,7 @@ class LocalTasks(ABC):
                 self._check_bad_records(plan)
 
             # A task may report a provisional error, which fails the job only once no other task can dismiss it.
-            if failure := self.tally.confirmed_error(_parents(plan), self.done):
+            if failure := self.tally.confirmed_error(self._submit.stages, self.done):
                 failed_stage, reason = failure
                 self.attempt = AttemptId(plan.job, StageName(failed_stage), 0, 0)
                 raise NonRetryableError(reason)

@@ -67,7 +67,7 @@ def check_stage_totals(state: MasterState, job: JobRecord) -> None:
     complete = {str(name) for name, stage in job.stages.items() if stage.complete or is_sealed}
     if error_text := job.tally.failed_calls_error(parents, complete, job.submit):
         state.fail_job(job, JobError("bad_records", error_text))
-    elif confirmed_error := job.tally.confirmed_error(parents, complete):
+    elif confirmed_error := job.tally.confirmed_error(job.submit.stages, complete):
         name, message = confirmed_error
         task = TaskId(job.submit.job, StageName(name), 0)
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))

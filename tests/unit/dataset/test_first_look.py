@@ -188,6 +188,22 @@ def test_trial_warns_of_a_late_field(with_late_fields: Path, caplog: pytest.LogC
     assert "none of them has the field 'late'" in caplog.text
 
 
+TYPO = jr.col("typo") > 5
+BESIDE_A_LIMIT = {
+    "broadcast": lambda rows, first: rows.filter(TYPO).join(first, on="id", how="semi", broadcast=True),
+    "shuffle": lambda rows, first: rows.filter(TYPO).join(first, on="id", how="semi", broadcast=False),
+    "after the join": lambda rows, first: rows.join(first, on="id", how="semi", broadcast=False).filter(TYPO),
+    "union": lambda rows, first: rows.filter(TYPO).union(first),
+}
+
+
+@pytest.mark.parametrize("plan", BESIDE_A_LIMIT)
+def test_limit_of_another_source_hides_no_missing_field(with_late_fields: Path, plan: str) -> None:
+    rows = BESIDE_A_LIMIT[plan](jr.read_json(with_late_fields), jr.read_json(with_late_fields).limit(1))
+    with pytest.raises(jr.TaskError, match="no record has the field 'typo'"):
+        rows.collect(inline=True)
+
+
 def test_missing_field_fails_if_a_limit_has_left_nothing_unread(with_late_fields: Path) -> None:
     rows = jr.read_json(with_late_fields)
     for first_rows in (rows.select("typo").limit(100), rows.sort("id").select("typo").limit(1)):

@@ -13,6 +13,7 @@ from jobrunner.protocol.worker import MapResult
 from jobrunner.support.ids import AttemptId, Hash, StageName, Token, job_id_from_number
 from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, JOB_FILES_MAX, UNDECODABLE
 from jobrunner.support.spec.notes import AttemptNotes, CallCounts
+from tests.support.masters.stage_graphs import diamond
 
 
 def submission(max_error_rate: float | None) -> SubmitJob:
@@ -63,15 +64,15 @@ def test_only_new_names_count_as_growth() -> None:
 
 
 def test_downstream_stage_cannot_dismiss_provisional_error() -> None:
-    parents = {"left": [], "right": [], "both": ["left", "right"]}
+    stages = diamond(splits=1, reduces=1)
     tally = JobTally()
     tally.add(report("left", provisional_errors={"x": "no field; try x"}))
     tally.add(report("left", provisional_errors={"x": "no field"}))
-    tally.add(report("both", dismissed=("x",)))
-    assert tally.confirmed_error(parents, {"left"}) is None
-    assert tally.confirmed_error(parents, {"left", "right"}) == ("left", "no field; try x")
+    tally.add(report("join", dismissed=("x",)))
+    assert tally.confirmed_error(stages, {"left"}) is None
+    assert tally.confirmed_error(stages, {"left", "right"}) == ("left", "no field; try x")
     tally.add(report("right", dismissed=("x",)))
-    assert tally.confirmed_error(parents, {"left", "right"}) is None
+    assert tally.confirmed_error(stages, {"left", "right"}) is None
 
 
 def test_undecodable_lines_are_attributed_to_their_files(tmp_path: Path) -> None:
