@@ -7,6 +7,7 @@ There are no masters and no retries. The input, the shuffle and the commit are t
 """
 
 import logging
+import os
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -43,6 +44,7 @@ from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
 from jobrunner.protocol.run_report import RunOutcome, RunReport
+from jobrunner.protocol.secret_masking import mask_text, mask_values, secret_values
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import CommitOutcome, MapResult, OutputResult, Winner, Winners
@@ -284,15 +286,16 @@ def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError
 
         failure = describe_failure(error)
         task = str(local.attempt.task) if local.attempt else None
+        secrets = secret_values(plan.params, os.environ)
         record = ""
         if settings.attempt.show_record:
-            record = failure.record
+            record = mask_values(failure.record, secrets)
         return JobError(
             kind=failure.cause,
-            message=failure.message,
+            message=mask_text(mask_values(failure.message, secrets)),
             task=task,
             attempt=None,
-            traceback=failure.traceback or None,
+            traceback=mask_text(mask_values(failure.traceback, secrets)) or None,
             input=failure.position,
             record=record,
         )

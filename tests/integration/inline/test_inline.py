@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+import jobrunner as jr
 from jobrunner import Identity, Input, Job, NonRetryableError, SpecError, Step, TaskError, TotalOrder, task
 from jobrunner.testing import run_inline
 from tests.support.jobs.generated_jobs import Case
@@ -104,3 +105,12 @@ def test_async_map_is_sampled_for_a_total_order(tmp_path: Path) -> None:
     job = Job(map=key_of, reduce=Identity(), partition=TotalOrder())
     result = job.run(input=tmp_path / "in", output=tmp_path / "out", reducers=2, inline=True)
     assert list(result.results()) == ["1\t1", "2\t1", "3\t1"]
+
+
+def test_failure_of_an_inline_run_masks_secret_parameters() -> None:
+    def connect(number: int) -> None:
+        raise ValueError(f"{jr.param('db_password')} was rejected")
+
+    with pytest.raises(jr.TaskError, match=r"\*\*\* was rejected") as caught:
+        jr.from_items([1]).map(connect).collect(params={"db_password": "hunter2Zq9xW7"}, inline=True)
+    assert "hunter2" not in repr((str(caught.value), caught.value.fields))
