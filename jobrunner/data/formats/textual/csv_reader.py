@@ -10,6 +10,7 @@ quotes, so it is used only for data on which both parsers agree. `csv_escapes.py
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import re
@@ -613,6 +614,10 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         if self._has_misquoted_row or self._has_escapes(data) or not self._has_valid_quotes(data):
             return None
         if state.expects_header and data[:1] in (b"\n", b"\r"):
+            return None
+
+        # Arrow would drop these bytes, but only at the start of a file are they no text.
+        if data.startswith(codecs.BOM_UTF8):
             return None
 
         # Keep Arrow from intercepting Ctrl-C while it reads CSV.

@@ -154,3 +154,11 @@ def test_ambiguous_bytes_are_refused(field: bytes, kind: Any, encoding: str) -> 
     path.write_bytes(b"hash\nabcd\n" + field + b"\n")
     with pytest.raises(BadInput, match="byte 10: column hash"):
         read_file(format, path, errors="surrogateescape", skip_record=lambda *_: None)
+
+
+@pytest.mark.parametrize("split_bytes", [8, 16, 1_000])
+def test_row_keeps_a_byte_order_mark_wherever_a_split_starts(split_bytes: int, tmp_path: Path) -> None:
+    path = tmp_path / "joined.csv"
+    path.write_text("\ufeffname,n\n" + "\ufeffxy,1\n" * 8)
+    rows = jr.read_csv(path).collect(inline=True, settings={"input.split_bytes": split_bytes})
+    assert rows == [{"name": "\ufeffxy", "n": 1}] * 8
