@@ -30,6 +30,7 @@ from jobrunner.dataset.expressions.arguments import (
     refuse_polars,
     shown_value,
 )
+from jobrunner.engine.shipping.loop_variables import Bindings
 from jobrunner.support.errors import SpecError
 from jobrunner.support.expression_advice import advising, advising_methods, expression_advice, polars_advice
 
@@ -598,6 +599,7 @@ class FunctionCall(Call, frozen=True, eq=False):
 
     function: object = None
     function_name: str = ""
+    bindings: Bindings | None = None  # The variables of `function` when the expression was made.
 
     def _pieces(self) -> list[_Piece]:
         if self.name == POLARS:
@@ -1475,6 +1477,10 @@ def columns_in(expression: Expression) -> tuple[str, ...]:
 
 def functions_in(expression: Expression) -> tuple[object, ...]:
     return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
+
+
+def bindings_in(expression: Expression) -> list[Bindings]:
+    return [node.bindings for node in walk(expression) if isinstance(node, FunctionCall) and node.bindings]
 
 
 def polars_calls_in(expressions: Iterable[Expression]) -> list[FunctionCall]:

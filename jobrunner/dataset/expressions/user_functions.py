@@ -10,7 +10,7 @@ from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_for
 from jobrunner.dataset.expressions.tree import Expression, FunctionCall, column_or_value
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
-from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.engine.shipping.loop_variables import Bindings, note_variables
 from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import SpecError
 
@@ -68,4 +68,4 @@ def apply(
 
     # Record the loop variables that `fn` uses, to detect whether they change before the run.
     note_variables(fn)
-    return FunctionCall("apply", tuple(map(column_or_value, columns)), options, fn, short_name(fn))
+    return FunctionCall("apply", tuple(map(column_or_value, columns)), options, fn, short_name(fn), Bindings([fn]))

@@ -28,6 +28,7 @@ from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import nodes
 from jobrunner.dataset.checks import BatchFindings, BatchRowCounter, CheckVerdict, RecordCounter, RecordFindings
+from jobrunner.dataset.expressions.tree import bindings_in
 from jobrunner.dataset.materialized import EncodeBatches, EncodeRecords, StoreFields
 from jobrunner.dataset.nodes import joins_of, output_of
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
@@ -47,7 +48,7 @@ from jobrunner.dataset.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.loop_variables import check_loop_variables, check_steps
+from jobrunner.engine.shipping.loop_variables import check_calls, check_loop_variables, check_steps
 from jobrunner.protocol.values import FIELDS_OUTPUT
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -90,7 +91,7 @@ def compile_plan(
     `parts` is the number of output files, if the user has chosen one. `counts_rows` adds a counter for `min_rows`.
     With `table_columns`, the output is a table with these columns, which takes further ones from the rows.
     """
-    check_steps(node.bindings for node in topological(plan.root))
+    _check_variables(topological(plan.root))
     compiler = Compiler(
         msgspec.structs.replace(plan, needs_result=sink != "count", needs_fields=sink == "encoded"),
         is_ordered=is_ordered or is_collected,
@@ -154,6 +155,13 @@ def compile_plan(
 
     mark_depth = compiler.types.mark_depth(output)
     return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches, mark_depth)
+
+
+def _check_variables(all_nodes: Sequence[Node]) -> None:
+    """Raise SpecError if a function would see the value that a variable has in a later round of a loop."""
+    check_steps(node.bindings for node in all_nodes)
+    expressions = [expression for node in all_nodes if node.functions for expression in node.expressions]
+    check_calls(bindings for expression in expressions for bindings in bindings_in(expression))
 
 
 def _finished_graph(compiler: Compiler, sink: Sink, *, root: Node) -> JobGraph:

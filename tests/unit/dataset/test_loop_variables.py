@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import cache, partial, singledispatch, wraps
 
 import pytest
 
@@ -46,7 +46,57 @@ class Adder:
         return number + step
 
 
+class Holder:
+    def __init__(self, function: Callable[[int], int]) -> None:
+        self.function = function
+
+    def __call__(self, number: int) -> int:
+        return self.function(number)
+
+
+class Configurable:
+    @property
+    def offset(self) -> int:
+        return step
+
+    def configure(self, value: int) -> None:
+        global step
+        step = value
+
+    def __call__(self, number: int) -> int:
+        return number + self.offset
+
+
+def shifted(function: Callable[[int], int]) -> Callable[[int], int]:
+    @wraps(function)
+    def wrapper(number: int) -> int:
+        return function(number) + step
+
+    return wrapper
+
+
+@singledispatch
+def generic(value: object) -> object:
+    return value
+
+
+generic.register(int, add_step)
+HANDLERS = {"numbers": [add_step]}
+
+
+def through_import(number: int) -> int:
+    from tests.unit.dataset import test_loop_variables  # noqa: PLW0406
+
+    return number + test_loop_variables.step
+
+
 READERS = {
+    "attribute": Holder(add_step),
+    "property and setter": Configurable(),
+    "wrapper": shifted(lambda number: number),
+    "singledispatch": generic,
+    "container": lambda number: HANDLERS["numbers"][0](int(number)),
+    "import": through_import,
     "function": add_step,
     "helper": through_helper,
     "module": through_module,
@@ -79,6 +129,34 @@ def test_key_function_and_apply_are_checked_too() -> None:
             rows = make(rows)
         with pytest.raises(jr.SpecError, match="factor was 1"):
             rows.collect(inline=True)
+
+
+def test_variable_that_is_rebound_between_two_applies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = jr.from_items([{"n": 0}])
+    columns = {}
+    for value in (1, 2):
+        monkeypatch.setattr(THIS_MODULE, "step", value)
+        columns[f"plus_{value}"] = jr.apply(add_step, "n", type="int64")
+
+    with pytest.raises(jr.SpecError, match="step was 1"):
+        rows.select(**columns).collect(inline=True)
+
+    one_step = rows.select(a=jr.apply(add_step, "n", type="int64"), b=jr.apply(add_step, "n", type="int64"))
+    monkeypatch.setattr(THIS_MODULE, "step", 3)
+    assert one_step.collect(inline=True) == [{"a": 3, "b": 3}]
+
+
+def test_variable_may_be_rebound_to_an_equal_value() -> None:
+    def add_first(number: int) -> int:
+        seen.add()
+        return number + weights[0]
+
+    numbers = jr.from_items([0])
+    for _ in range(2):
+        weights = [1, 2]
+        seen = jr.counter("seen")
+        numbers = numbers.map(add_first)
+    assert numbers.collect(inline=True) == [2]
 
 
 def test_bound_and_materialized_rounds_see_their_own_values(monkeypatch: pytest.MonkeyPatch) -> None:
