@@ -369,12 +369,15 @@ def write_job(project: Project, *, top: str, value: str) -> None:  # noqa: F811
     ],
 )
 def test_global_in_the_text_of_a_query_is_reached(project: Project, top: str, value: str) -> None:  # noqa: F811
+    if "duckdb" in top:
+        pytest.importorskip("duckdb")
     write_job(project, top=f"LIMIT = 15; other = 70\n{top}", value=f"{value}, 'from other, me@other'")
     assert changed_by(project, "15", "16")
     assert not changed_by(project, "70", "71")
 
 
 def test_table_of_pyarrow_is_no_query(project: Project) -> None:  # noqa: F811
+    pytest.importorskip("duckdb")
     write_job(project, top="import duckdb, numpy, pyarrow; other = numpy.array([70])", value="pyarrow.table(rows)")
     assert not changed_by(project, "70", "71")
 
