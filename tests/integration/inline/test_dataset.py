@@ -423,7 +423,9 @@ def test_function_of_an_earlier_iteration_is_refused_if_its_variable_has_changed
         bound.append(numbers.map(lambda number, step=step: number + step))
         assert collect(late[-1]) == [1 + step]
     assert collect(bound[0].union(bound[1])) == [11, 21]
-    with pytest.raises(jr.SpecError, match=r"test_dataset.py:\d+ .* step was 10, but would run with 20.* step=step"):
+    with pytest.raises(
+        jr.SpecError, match=r"test_dataset.py:\d+ .* step was 10, but would always run with 20.* step=step"
+    ):
         collect(late[0])
     step = 30
     assert collect(late[1]) == [31], "one function may run repeatedly with new values"

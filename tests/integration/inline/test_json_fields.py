@@ -34,10 +34,22 @@ def read(path: Path, *rows: Any) -> jr.Dataset:
     return jr.read_json(path)
 
 
+def assert_reports_missing(field: str, rows: jr.Dataset, drop: str, caplog: pytest.LogCaptureFixture) -> None:
+    # A limit stops before the end of the input, so the field may still come.
+    if drop.endswith("limit"):
+        rows.collect(**RUN)
+        assert f"none of them has the field {field!r}" in caplog.text
+    else:
+        with pytest.raises(jr.JobrunnerError, match=f"no record has the field {field!r}"):
+            rows.collect(**RUN)
+
+
 @pytest.mark.ci_cases("expression-True", "limit-True", "inner-True")
 @pytest.mark.parametrize("broadcast", [True, False])
 @pytest.mark.parametrize("drop", DROPS)
-def test_field_outlives_its_records(tmp_path: Path, drop: str, broadcast: bool) -> None:
+def test_field_outlives_its_records(
+    tmp_path: Path, drop: str, broadcast: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     rows = [{"id": 1, "n": 1, "paid": True, "items": [1]}, {"id": 1, "n": 2, "paid": False, "off": 5}]
     paid = DROPS[drop](read(tmp_path / "orders", *rows))
     customers = read(tmp_path / "customers", {"id": 1, "off": 30})
@@ -49,21 +61,19 @@ def test_field_outlives_its_records(tmp_path: Path, drop: str, broadcast: bool) 
     assert customers.join(paid, "off", how="semi", broadcast=broadcast).collect(**RUN) == []
     with pytest.raises(jr.JobrunnerError, match="both sides have the field 'off'"):
         paid.join(customers, "id", broadcast=broadcast).collect(**RUN)
-    with pytest.raises(jr.JobrunnerError, match="no record has the field 'off'"):
-        paid.drop("off").select("off").collect(**RUN)
+    assert_reports_missing("off", paid.drop("off").select("off"), drop, caplog)
 
 
 @pytest.mark.ci_cases("top", "explode", "limit")
 @pytest.mark.parametrize("drop", DROPS)
-def test_nested_field_outlives_its_records(tmp_path: Path, drop: str) -> None:
+def test_nested_field_outlives_its_records(tmp_path: Path, drop: str, caplog: pytest.LogCaptureFixture) -> None:
     first = {"id": 1, "n": 1, "paid": True, "items": [1], "off": {"by": {}}}
     paid = DROPS[drop](read(tmp_path / "orders", first, {"id": 1, "n": 2, "paid": False, "off": {"by": {"code": 5}}}))
     by = jr.col("off").struct.field("by")
 
     assert paid.select(code=by.struct.field("code")).collect(**RUN) == [{"code": None}]
     assert paid.select(x=by).unnest("x").select("code").collect(**RUN) == [{"code": None}]
-    with pytest.raises(jr.JobrunnerError, match="no record has the field 'cod'"):
-        paid.select(code=by.struct.field("cod")).collect(**RUN)
+    assert_reports_missing("cod", paid.select(code=by.struct.field("cod")), drop, caplog)
 
 
 def test_named_key_with_text_and_numbers_is_refused(tmp_path: Path) -> None:
