@@ -27,6 +27,7 @@ class ShadowedReplica:
         self.original = MasterState()
         self.shadow = MasterState()
         self.restores = 0
+        self.stride = 1  # The number of entries between two comparisons of the states. A large state needs more.
         self.log: list[bytes] = []
         self.digest = sha256()  # Of the result and the state after every entry.
         self._original_encoder = SnapshotEncoder()
@@ -36,14 +37,18 @@ class ShadowedReplica:
 
     def apply(self, data: bytes) -> None:
         """Apply an entry to both replicas. Raise Broken if they have diverged."""
-        if self._rng.random() < self._restore_share:
+        is_compared = len(self.log) % self.stride == 0
+        if is_compared and self._rng.random() < self._restore_share:
             self._restore()
         expected = apply_encoded(self.original, data)
         found = apply_encoded(self.shadow, data)
         if found != expected:
             raise Broken(f"the restored replica returned {found}, not {expected}, for {decode_entry(data).command}")
-        snapshot = self._original_encoder.encode(self.original)
         self.log.append(data)
+        if not is_compared:
+            return
+
+        snapshot = self._original_encoder.encode(self.original)
         self.digest.update(expected.encode() + snapshot)
         # After every entry, because a difference can vanish again, as when its job is cleaned up.
         if self._shadow_encoder.encode(self.shadow) != snapshot:

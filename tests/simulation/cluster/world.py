@@ -218,7 +218,7 @@ class ControlWorld(ConsensusWorld):
         self.play(duration_us, proposals=0)
 
     def play_until_late(self, shape: str, stage_count: int) -> None:
-        """Submit a job with many stages, and run it without faults until nine tenths of them are complete."""
+        """Submit a job with many stages, and crash all workers once nine tenths of them are complete."""
         id = job_id_from_number(self.seed << 8 | 255)
         job = SimJob(
             id, "/large", maps=1, reduces=2, fickle=False, failures_max=4, graph=shape, stage_count=stage_count
@@ -233,6 +233,7 @@ class ControlWorld(ConsensusWorld):
 
         assert self._run_until(stage_count * 1_000 * MS, is_late)
         self.faults = faults
+        self._crash_all_workers()
 
     def _draw_job(self, number: int) -> SimJob:
         rng, load = self.rng, self.load
