@@ -59,7 +59,20 @@ if TYPE_CHECKING:
     from jobrunner.data.formats.textual.csv import Csv
     from jobrunner.data.formats.textual.jsonl import JsonLines
     from jobrunner.data.formats.textual.text import Text
-    from jobrunner.dataset.dataset import Dataset, GroupedDataset
+    from jobrunner.dataset.api.dataset import Dataset, GroupedDataset
+    from jobrunner.dataset.api.sources import (
+        from_arrow,
+        from_items,
+        read,
+        read_csv,
+        read_database,
+        read_delta,
+        read_files,
+        read_iceberg,
+        read_json,
+        read_parquet,
+        read_text,
+    )
     from jobrunner.dataset.expressions.tree import (
         Expression,
         WindowFunction,
@@ -78,19 +91,6 @@ if TYPE_CHECKING:
         when,
     )
     from jobrunner.dataset.expressions.user_functions import apply
-    from jobrunner.dataset.sources import (
-        from_arrow,
-        from_items,
-        read,
-        read_csv,
-        read_database,
-        read_delta,
-        read_files,
-        read_iceberg,
-        read_json,
-        read_parquet,
-        read_text,
-    )
     from jobrunner.engine.functions.aggregate import Aggregate
     from jobrunner.engine.functions.context import counter, named_output, param
     from jobrunner.engine.functions.decorators import batch, whole_split
@@ -160,8 +160,8 @@ _NAMES_BY_MODULE = {
     "jobrunner.commit.lakehouse.compaction": ("CompactionReport", "compact"),
     "jobrunner.commit.open_output": ("open_output",),
     "jobrunner.commit.reader": ("Output",),
-    "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),
-    "jobrunner.dataset.sources": (
+    "jobrunner.dataset.api.dataset": ("Dataset", "GroupedDataset"),
+    "jobrunner.dataset.api.sources": (
         "from_arrow", "from_items", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg",
         "read_json", "read_parquet", "read_text",
     ),

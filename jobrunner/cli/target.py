@@ -135,7 +135,7 @@ def _find_job(module: ModuleType, name: str, source: str) -> Job:
         return value
 
     # If the module was never imported, there is no Dataset.
-    datasets = sys.modules.get("jobrunner.dataset.dataset")
+    datasets = sys.modules.get("jobrunner.dataset.api.dataset")
     if datasets is not None and isinstance(value, datasets.Dataset):
         raise SpecError(
             f'TARGET: {name!r} in {source} is a Dataset, not a Job: write `job = dataset.to_job("parquet")`'

@@ -19,8 +19,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import jobrunner as jr
-from jobrunner.dataset.records import folds
-from jobrunner.dataset.tables import aggregation
+from jobrunner.dataset.operators.records import folds
+from jobrunner.dataset.operators.tables import aggregation
 from jobrunner.engine.functions.aggregate import is_fold, without_field
 from jobrunner.engine.shuffle.kernels import fold
 from jobrunner.support.spec.plan_values import ShufflePlan

@@ -15,7 +15,7 @@ from pyiceberg.transforms import DayTransform
 
 import jobrunner as jr
 from jobrunner import col
-from jobrunner.dataset.planning.compiler import compile_plan
+from jobrunner.dataset.lowering.compiler import compile_plan
 from jobrunner.support.errors import JobrunnerError
 from tests.contract.connectors.test_table_reading import append, column, delta_by_hand
 from tests.support.formats.scans import POOLS, check_random_filters, job_rows, random_table, scan_of, table_of
@@ -90,7 +90,7 @@ def test_rewrite_of_own_input_notices_commit_during_planning(tmp_path, monkeypat
         append(lake, pa.table({"id": [1], "x": [2]}))
         return compile_plan(*arguments, **keywords)
 
-    monkeypatch.setattr("jobrunner.dataset.planning.deferred.compile_plan", append_then_compile)
+    monkeypatch.setattr("jobrunner.dataset.loads.deferred.compile_plan", append_then_compile)
     with pytest.raises(JobrunnerError, match=r"changed after the job read it|another writer added"):
         jr.read(lake.name, lake.format()).write(lake.name, lake.format(**options), inline=True)
     assert len(lake.rows()) == 2

@@ -27,10 +27,10 @@ cluster = typer.Typer(
 _DATASET_MODULES = (
     "jobrunner.data.formats.projection",
     "jobrunner.data.formats.tabular.parquet",
-    "jobrunner.dataset.records.transport",
-    "jobrunner.dataset.spreading",
-    "jobrunner.dataset.tables.dictionaries",
-    "jobrunner.dataset.tables.joins",
+    "jobrunner.dataset.operators.records.transport",
+    "jobrunner.dataset.operators.spreading",
+    "jobrunner.dataset.operators.tables.dictionaries",
+    "jobrunner.dataset.operators.tables.joins",
     "pyarrow.parquet",
 )
 

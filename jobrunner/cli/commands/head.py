@@ -39,8 +39,8 @@ def head(
       jobrunner head shop.sales --format iceberg:catalog=./lake
       jobrunner head orders --format database:url=postgresql://db/shop
     """
-    from jobrunner.dataset.display import format_table
-    from jobrunner.dataset.first_rows import first_rows
+    from jobrunner.dataset.api.display import format_table
+    from jobrunner.dataset.api.first_rows import first_rows
 
     settings = load_settings(config, sets or ())
     with StorageOptions(settings.storage).applied():

@@ -217,7 +217,7 @@ class Task:
     warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.
     provisional_errors: dict[str, str] = field(default_factory=dict, init=False)  # See `fail_provisionally`.
     dismissed: set[str] = field(default_factory=set, init=False)
-    # For datasets: by operation, a function that returns the field names seen so far. See dataset/fields.py.
+    # For datasets: by operation, a function that returns the field names seen so far. See dataset/operators/fields.py.
     noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)
     hot_keys: dict[str, int] = field(default_factory=dict, init=False)  # Estimated rows, for a shuffle of batches.
     _last_progress_at: float = field(default=0.0, init=False)

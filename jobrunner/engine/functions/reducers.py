@@ -1,7 +1,7 @@
 """The built-in reducers. All but Identity are aggregates: see `aggregate.py`.
 
 The folds here define the results, and take any Python values, such as ints beyond 64 bits. Most also have kernels for
-whole columns: `shuffle/kernels/fold.py` for jobs, and `dataset/tables/aggregation.py` for datasets.
+whole columns: `shuffle/kernels/fold.py` for jobs, and `dataset/operators/tables/aggregation.py` for datasets.
 
 Clients import this module early, so it must not import pyarrow or numpy.
 """

@@ -66,8 +66,8 @@ def test_run_says_what_its_stage_has_learned(cluster: LocalCluster, caplog: pyte
 
 
 def test_result_that_cannot_fit_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobrunner.dataset.results.machine_bytes", lambda: 13 << 20)
-    monkeypatch.setattr("jobrunner.dataset.results.private_bytes", lambda pid: 10 << 20)
+    monkeypatch.setattr("jobrunner.dataset.api.results.machine_bytes", lambda: 13 << 20)
+    monkeypatch.setattr("jobrunner.dataset.api.results.private_bytes", lambda pid: 10 << 20)
     rows = jr.from_arrow(pa.table({"text": ["x" * 1024] * 2048}))
     assert len(rows.to_arrow(inline=True)) == 2048
     for load in (rows.collect, rows.map(dict).collect, rows.union(rows).to_arrow):

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.records import mixed_columns
+from jobrunner.dataset.operators.records import mixed_columns
 from tests.integration.inline.test_dataset import Sale, both_joins, collect, failure
 
 c = jr.col

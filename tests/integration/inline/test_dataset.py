@@ -382,7 +382,7 @@ def test_broadcast_join_before_aggregate_drops_only_unused_fields(repeats: int) 
 
 def test_right_records_of_one_key_move_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """tests/faults/crash/test_datasets.py has skewed joins under a memory limit."""
-    monkeypatch.setattr("jobrunner.dataset.tables.joins.fits_in_memory", lambda stored: False)
+    monkeypatch.setattr("jobrunner.dataset.operators.tables.joins.fits_in_memory", lambda stored: False)
     right = jr.from_items([{"k": k, "r": r, "note": "x" * 999 if r < 99 else r} for k in (1, 2) for r in range(150)])
     joined = jr.from_items([{"k": 1, "l": 0}, {"k": 1, "l": 1}]).join(right, "k", how="outer")
     rows = joined.collect(inline=True, settings={"shuffle.buffer_bytes_max": 65_536})

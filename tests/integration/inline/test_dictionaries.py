@@ -10,7 +10,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet
-from jobrunner.dataset.tables import dictionaries, exchange
+from jobrunner.dataset.operators.tables import dictionaries, exchange
 
 c = jr.col
 GROUP_ROWS = 3_000

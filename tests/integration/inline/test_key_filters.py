@@ -13,8 +13,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.planning import estimates
-from jobrunner.dataset.tables import joins, key_filters
+from jobrunner.dataset.operators.tables import joins, key_filters
+from jobrunner.dataset.plan import estimates
 from jobrunner.protocol.client import Edge, EdgeKind
 from jobrunner.protocol.operations import by_operation
 

@@ -13,9 +13,9 @@ import pydantic
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.plan import Key, parse_key
-from jobrunner.dataset.records import folds
-from jobrunner.dataset.records.grouping import ByKeyThenOrder
+from jobrunner.dataset.operators.records import folds
+from jobrunner.dataset.operators.records.grouping import ByKeyThenOrder
+from jobrunner.dataset.plan.graph import Key, parse_key
 from tests.integration.inline.test_dataset import both_joins, collect, failure
 
 VIENNA = ZoneInfo("Europe/Vienna")

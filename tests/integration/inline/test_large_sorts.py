@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import read_parquet
-from jobrunner.dataset.planning import estimates
+from jobrunner.dataset.plan import estimates
 
 ROWS = 200_000
 REDUCERS = 8

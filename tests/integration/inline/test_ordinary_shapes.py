@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import jobrunner as jr
-from jobrunner.dataset.tables.keys import comparable
+from jobrunner.dataset.operators.tables.keys import comparable
 
 c = jr.col
 DAYS = range(14)
@@ -118,7 +118,7 @@ def test_nested_keys_compare_like_tuples(values: list[Any]) -> None:
 
 def test_explain_names_slow_paths_and_their_remedies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("_SECONDS_MIN", "_SHARE_MIN"):
-        monkeypatch.setattr(f"jobrunner.dataset.slow_paths.{name}", 0)
+        monkeypatch.setattr(f"jobrunner.dataset.api.slow_paths.{name}", 0)
     for name in ("_FUNCTION_S_MIN", "_WEIGHT_MIN"):
         monkeypatch.setattr(f"jobrunner.protocol.advice.{name}", 0)
     (tmp_path / "days.jsonl").write_text('{"day": "2026-032", "month": "Feb 2026"}')

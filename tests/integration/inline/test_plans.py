@@ -13,7 +13,8 @@ import pytest
 
 import jobrunner as jr
 from benchmarks.components.long_plans import PLANS
-from jobrunner.dataset.planning import deferred, estimates
+from jobrunner.dataset.loads import deferred
+from jobrunner.dataset.plan import estimates
 from tests.integration.inline.test_dataset import collect
 
 c = jr.col

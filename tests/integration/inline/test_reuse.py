@@ -74,7 +74,7 @@ def test_fixed_reducer_keeps_map_output_and_its_counters(project: Project, caplo
 
 
 def test_scan_runs_again_if_its_key_filter_has_changed(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobrunner.dataset.planning.estimates.TABLE_BYTES_MAX", 0)
+    monkeypatch.setattr("jobrunner.dataset.plan.estimates.TABLE_BYTES_MAX", 0)
     joined = "jr.read_parquet('items.parquet').join(jr.read_csv('wanted.csv'), 'id')"
     project.write("flow.py", f"import jobrunner as jr\njob = {joined}.to_job('jsonl')")
     pq.write_table(pa.table({"id": range(1_000)}), "items.parquet", row_group_size=100)

@@ -19,8 +19,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.tables import joins
-from jobrunner.dataset.tables.batches import row_bytes
+from jobrunner.dataset.operators.tables import joins
+from jobrunner.dataset.operators.tables.batches import row_bytes
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.runtime import user_code
 from jobrunner.testing import run_inline
@@ -209,7 +209,7 @@ def test_side_that_only_seemed_small_is_not_held(how: str, source: Source, monke
     left = source(k=[1, None, 2, 1, 4, 3], l=range(6))
     right = source(k=[1] * 500 + [None, 3, 2, 3], r=[f"{n:0200}" for n in range(504)])
     expected = collect(left.join(right, "k", how=how, broadcast=True))
-    monkeypatch.setattr("jobrunner.dataset.planning.on_tables.BROADCAST_MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr("jobrunner.dataset.lowering.on_tables.BROADCAST_MEMORY_BYTES_MAX", 0)
     in_passes = Mock(wraps=joins._join_in_passes)
     monkeypatch.setattr(joins, "_join_in_passes", in_passes)
     assert collect(left.join(right, "k", how=how), settings=SPILLING) == expected
@@ -402,7 +402,7 @@ def test_expressions_keep_batches_without_a_schema_in_arrow(source: Source) -> N
 def test_show_runs_no_job_for_a_plain_scan(
     source: Source, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("jobrunner.dataset.results.Runs._read_back")
+    monkeypatch.delattr("jobrunner.dataset.api.results.Runs._read_back")
     rows = source(day=[date(2026, 1, day) for day in (1, 2, 3)], at=[datetime(2026, 1, 1, tzinfo=UTC)] * 3)
     rows.filter(c("day") > date(2026, 1, 1)).select("day").show(1)
     text = capsys.readouterr().out

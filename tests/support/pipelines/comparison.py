@@ -17,8 +17,9 @@ from unittest import mock
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.dataset.planning import estimates, key_filters, optimizer
-from jobrunner.dataset.tables import sorting
+from jobrunner.dataset.operators.tables import sorting
+from jobrunner.dataset.plan import estimates
+from jobrunner.dataset.rules import key_filters, optimizer
 from tests.support.pipelines.nights import compare_loads
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate

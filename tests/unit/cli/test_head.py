@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 import jobrunner as jr
 from jobrunner.cli.app import make_app
-from jobrunner.dataset.display import format_table
+from jobrunner.dataset.api.display import format_table
 
 
 def head(*arguments):

@@ -15,11 +15,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import jobrunner as jr
-from jobrunner.dataset.keys import as_shuffle_key, canonical, sort_encoder
-from jobrunner.dataset.records.chunks import Chunk
-from jobrunner.dataset.records.key_columns import distinct_keys, join_keys, sort_keys
-from jobrunner.dataset.tables.keys import SortKey, sort_order
-from jobrunner.dataset.tables.packing import in_common_type, packed, unpacked
+from jobrunner.dataset.operators.keys import as_shuffle_key, canonical, sort_encoder
+from jobrunner.dataset.operators.records.chunks import Chunk
+from jobrunner.dataset.operators.records.key_columns import distinct_keys, join_keys, sort_keys
+from jobrunner.dataset.operators.tables.keys import SortKey, sort_order
+from jobrunner.dataset.operators.tables.packing import in_common_type, packed, unpacked
 from jobrunner.engine.functions.keys import encode_key
 
 

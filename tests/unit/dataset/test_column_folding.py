@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.operators import slices_of
-from jobrunner.dataset.records import column_folding
-from jobrunner.dataset.tables import aggregation
-from jobrunner.dataset.tables.sorting import Sort, sorted_batches
+from jobrunner.dataset.operators.chain import slices_of
+from jobrunner.dataset.operators.records import column_folding
+from jobrunner.dataset.operators.tables import aggregation
+from jobrunner.dataset.operators.tables.sorting import Sort, sorted_batches
 from jobrunner.support.spec.plan_values import ShufflePlan
 
 KINDS = (jr.Count, jr.Sum, jr.Mean, jr.Min, jr.Max, jr.First)
@@ -75,7 +75,7 @@ def test_sum_of_arrays_crosses_the_shuffle_once_for_each_group(tmp_path, monkeyp
             yield {"odd": number % 2, "array": array}
 
     monkeypatch.setattr(column_folding, "_buffer_bytes", lambda: 50_000)
-    monkeypatch.setattr("jobrunner.dataset.records.copies._BATCH_BYTES", 50_000)
+    monkeypatch.setattr("jobrunner.dataset.operators.records.copies._BATCH_BYTES", 50_000)
     totals = jr.from_items([200]).flat_map(refill).groupby("odd").aggregate(total=jr.Sum("array"))
     result = totals.write_json(tmp_path / "out", inline=True, reducers=1)
     assert [set(row["total"]) for row in jr.open_output(tmp_path / "out")] == [{9_900}, {10_000}]

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES
+from jobrunner.dataset.api.spellings import DATASET_FIXES, GROUP_FIXES
 from tests.support.docs.dataframes import OPERATIONS, OTHER, TABLE, check_rows, names_for_datasets
 
 pd = pytest.importorskip("pandas")

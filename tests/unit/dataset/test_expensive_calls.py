@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.client.remote import handle
-from jobrunner.dataset.planning import spreading
+from jobrunner.dataset.lowering import spreading
 from jobrunner.engine.planner import file_cuts
 
 NUMBERS = pa.table({"id": range(1000)})

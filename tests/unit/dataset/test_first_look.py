@@ -13,7 +13,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.formats.textual import csv_schema
-from jobrunner.dataset import local_execution, results
+from jobrunner.dataset.api import local_execution, results
 from jobrunner.dataset.expressions.arguments import literal_value
 
 

@@ -18,8 +18,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.launch import from_python, run
-from jobrunner.dataset import results
-from jobrunner.dataset.local_execution import SMALL_BYTES_MAX, schemaless_bytes
+from jobrunner.dataset.api import results
+from jobrunner.dataset.api.local_execution import SMALL_BYTES_MAX, schemaless_bytes
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 import jobrunner as jr
 from jobrunner.data.formats.textual import jsonl
-from jobrunner.dataset.planning import optimizer
-from jobrunner.dataset.planning.struct_fields import prune_struct_fields
+from jobrunner.dataset.rules import optimizer
+from jobrunner.dataset.rules.struct_fields import prune_struct_fields
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -11,13 +11,13 @@ import pytest
 from msgspec.structs import replace
 
 import jobrunner as jr
-from jobrunner.dataset.dataset import new_dataset
-from jobrunner.dataset.fields import FieldReader
-from jobrunner.dataset.lineage import UNCHANGED, ColumnOrigin, Derivation, Lineage, RowSchema
-from jobrunner.dataset.operators import Operator
-from jobrunner.dataset.plan import ANY_ROWS, InputUse, Key, Node, call_site, row_by_row
-from jobrunner.dataset.planning.on_records import RecordPlanner
-from jobrunner.dataset.records.columns import checked_rows
+from jobrunner.dataset.api.dataset import new_dataset
+from jobrunner.dataset.lowering.on_records import RecordPlanner
+from jobrunner.dataset.operators.chain import Operator
+from jobrunner.dataset.operators.fields import FieldReader
+from jobrunner.dataset.operators.records.columns import checked_rows
+from jobrunner.dataset.plan.graph import ANY_ROWS, InputUse, Key, Node, call_site, row_by_row
+from jobrunner.dataset.plan.lineage import UNCHANGED, ColumnOrigin, Derivation, Lineage, RowSchema
 
 ROWS = [{"id": id, "times": id + 1, "copy": -1, "unused": "x"} for id in range(3)]
 

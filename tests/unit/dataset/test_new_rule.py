@@ -5,10 +5,10 @@ import pytest
 from msgspec.structs import replace
 
 import jobrunner as jr
-from jobrunner.dataset.nodes import LimitNode
-from jobrunner.dataset.plan import Node, rewritten
-from jobrunner.dataset.planning import optimizer
-from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.plan.graph import Node, rewritten
+from jobrunner.dataset.plan.nodes import LimitNode
+from jobrunner.dataset.plan.schemas import ResolvedPlan
+from jobrunner.dataset.rules import optimizer
 
 ROWS = jr.from_arrow(pa.table({"id": range(100)}))
 

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 import jobrunner as jr
 from jobrunner import col as c
-from jobrunner.dataset.planning import optimizer, skew
-from jobrunner.dataset.planning.estimates import Estimates
-from jobrunner.dataset.tables import windows
+from jobrunner.dataset.operators.tables import windows
+from jobrunner.dataset.plan.estimates import Estimates
+from jobrunner.dataset.rules import optimizer, skew
 
 Step = Callable[[jr.Dataset], jr.Dataset]
 

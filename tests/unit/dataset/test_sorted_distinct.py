@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.operators import slices_of
-from jobrunner.dataset.tables.sorting import Sort, sorted_batches
+from jobrunner.dataset.operators.chain import slices_of
+from jobrunner.dataset.operators.tables.sorting import Sort, sorted_batches
 
 
 @pytest.mark.parametrize(("keys", "descending"), [(90, True), (3, False)])

@@ -12,8 +12,9 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.planning import branches, estimates, spreading
-from jobrunner.dataset.records.grouping import MapGroups
+from jobrunner.dataset.lowering import branches, spreading
+from jobrunner.dataset.operators.records.grouping import MapGroups
+from jobrunner.dataset.plan import estimates
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.graph.stages import graph_of
 from jobrunner.master.service.validation import STAGES_MAX

@@ -6,7 +6,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.dataset.tables.keys import SortKey, sort_order, top_rows
+from jobrunner.dataset.operators.tables.keys import SortKey, sort_order, top_rows
 
 KINDS = [
     (pa.int64(), [-(2**63), 0, 1, 2**63 - 1]),

@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.tables import sorting
+from jobrunner.dataset.operators.tables import sorting
 
 c = jr.col
 Rows = jr.Dataset[dict[str, Any]]

@@ -1,4 +1,4 @@
-"""The key ranges that let a merge skip files. See `dataset/tables/merging.py`.
+"""The key ranges that let a merge skip files. See `dataset/operators/tables/merging.py`.
 
     submitter ──TableFiles──► tasks ──Footprint──► publisher (the worker that commits)
 

@@ -10,8 +10,8 @@ import pytest
 import jobrunner as jr
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.dataset.planning import optimizer
-from jobrunner.dataset.planning.struct_fields import prune_struct_fields
+from jobrunner.dataset.rules import optimizer
+from jobrunner.dataset.rules.struct_fields import prune_struct_fields
 
 field = jr.col("s").struct.field
 ITEMS = [{"x": 1, "y": "p"}, None, {"x": None, "y": "q"}]

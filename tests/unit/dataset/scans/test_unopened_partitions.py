@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.dataset.plan.schemas import resolve
 
 DAY = jr.col("day")
 SHOPS = jr.from_arrow(pa.table({"n": [1, 2], "shop": ["a", "b"]}))

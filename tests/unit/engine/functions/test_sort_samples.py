@@ -11,8 +11,8 @@ from jobrunner import Identity, Job, TotalOrder, batch
 from jobrunner.client.submission import input_sampler
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
-from jobrunner.dataset.tables import sorting
-from jobrunner.dataset.tables.keys import SortKey
+from jobrunner.dataset.operators.tables import sorting
+from jobrunner.dataset.operators.tables.keys import SortKey
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.total_order import StrideSampler, choose_range_bounds
 from jobrunner.engine.shuffle import repartition

@@ -1,0 +1,169 @@
+"""Deciding whether a query runs in the calling process, which requires a small input and no cluster feature.
+
+A source with a schema is measured when the query is compiled. Other sources are measured from the job's plan, so that
+their files are listed only once.
+"""
+
+import glob
+import os
+from collections.abc import Iterable, Iterator, Set
+from contextlib import suppress
+
+from jobrunner.client.job import Job
+from jobrunner.client.submission.planning_lock import planning_lock
+from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper
+from jobrunner.data.formats.registry import input_format, is_built_in
+from jobrunner.data.formats.source_kinds import scan_listing_of
+from jobrunner.data.formats.values.arrow_data import ArrowData
+from jobrunner.data.formats.values.items import Items
+from jobrunner.data.storage.listing import list_inputs
+from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
+from jobrunner.dataset.plan.estimates import RECORDS_MAX
+from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, topological, trace_back
+from jobrunner.dataset.plan.nodes import LimitNode, ReadNode, RepartitionNode, reads_of
+from jobrunner.dataset.plan.schemas import ResolvedPlan
+from jobrunner.dataset.scans.interface import PrunedSource
+from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.engine.graph.stages import graph_of
+from jobrunner.protocol.run_options import CollectOptions, parse_urls
+from jobrunner.support.settings.loader import checked_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
+
+# One CPU processes this much in about the time that a cluster takes to start.
+SMALL_BYTES_MAX = 32 << 20
+
+# The display of a dataset may process this much, which takes a few seconds at most.
+_DISPLAY_BYTES_MAX = 4 * SMALL_BYTES_MAX
+_DISPLAY_ROWS_MAX = 100_000
+
+_TOO_LARGE_BYTES = _DISPLAY_BYTES_MAX + 1
+
+# Opening a file takes about as long as processing this many bytes.
+_FILE_OPEN_BYTES = 8 << 10
+
+# The same for an object store, whose requests take more CPU time and hold the GIL.
+_OBJECT_OPEN_BYTES = 32 << 10
+
+_COMPRESSION_RATIO = 4  # The assumed factor by which a compressed file expands.
+
+# Columnar data is faster to process, so its size is divided by this factor.
+_TABLE_SPEEDUP = 12
+
+# Each row counts as at least this many bytes, however well it is compressed.
+_ROW_BYTES = 4
+
+_ALL_ROWS = frozenset({"all rows"})
+_LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name", "progress"}
+_CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
+
+
+# Wait for inline tasks in other threads, which also set the variable IN_TASK.
+@planning_lock()
+def needs_cluster(root: Node, options: CollectOptions) -> bool:
+    """Return whether a query's options, functions or sources prevent local execution. Raises SpecError."""
+    option_names = {name for name, value in options.items() if value is not None}
+    if option_names - _LOCAL_OPTIONS or IN_TASK in os.environ or any(node.functions for node in topological(root)):
+        return True
+    for node in reads_of(root):
+        format = input_format(node.source.format)
+        if not format.open_source().pins_versions or not (is_built_in(format) or type(format) in (Items, ArrowData)):
+            return True
+    settings = checked_settings(options.get("settings"))
+    has_cluster_settings = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
+    return has_cluster_settings or bool(settings.output.external_lock)
+
+
+def is_quick_to_display(plan: ResolvedPlan) -> bool:
+    """Return whether the sources of an optimized plan are known to be small, except those that a limit cuts short."""
+    whole_reads = _whole_reads(plan)
+    typed_bytes = sum(_source_bytes(plan.pruned_source(node)) for node in whole_reads if node in plan.scans)
+
+    schemaless = [node for node in whole_reads if node not in plan.scans]
+    if typed_bytes > _DISPLAY_BYTES_MAX or not all(map(_has_local_size, schemaless)):
+        return False
+    return not looks_large(schemaless, bytes_max=_DISPLAY_BYTES_MAX - typed_bytes)
+
+
+def _whole_reads(plan: ResolvedPlan) -> list[ReadNode]:
+    needs = trace_back(plan.root, _ALL_ROWS, _rows_needed)
+    return [node for node in reads_of(plan.root) if needs[node]]
+
+
+def _rows_needed(edge: PlanEdge, needed: Set[str]) -> Set[str]:
+    """Return `_ALL_ROWS` if a node reads this input to its end, given what is `needed` of the node."""
+    if edge.use.shuffles or isinstance(edge.node, RepartitionNode):
+        return _ALL_ROWS
+    if isinstance(edge.node, LimitNode) and edge.node.count <= _DISPLAY_ROWS_MAX:
+        return set()
+    return needed if edge.use.role is InputRole.EACH_ROW else _ALL_ROWS
+
+
+def _has_local_size(node: ReadNode) -> bool:
+    """Return whether `looks_large` can measure a source. A missing file counts as empty, so that a run reports it."""
+    if isinstance(node.source.format, Items):
+        return True
+
+    urls = parse_urls("input", node.source.urls)
+    if not all(map(is_local, urls)):
+        return False
+    if any(_local_paths(node)):
+        return True
+    return isinstance(node.source.format, FileInputFormat) and not list_inputs(urls, may_be_empty=True).files
+
+
+def looks_large(reads: Iterable[ReadNode], *, bytes_max: int = SMALL_BYTES_MAX) -> bool:
+    """Return whether these sources' items or local files are too large for local execution, without importing Arrow."""
+    size = 0
+    for node in reads:
+        if isinstance(node.source.format, Items) and len(node.source.format.items) > RECORDS_MAX:
+            return True
+        for path in _local_paths(node):
+            # Planning reports the error later.
+            with suppress(OSError):
+                size += _FILE_OPEN_BYTES + os.path.getsize(path)
+            if size > bytes_max:
+                return True
+    return False
+
+
+def _local_paths(node: ReadNode) -> Iterator[str]:
+    for url in filter(is_local, parse_urls("input", node.source.urls)):
+        for match in glob.iglob(local_path(url)):
+            yield match
+            for directory, _, names in os.walk(match):
+                yield from (os.path.join(directory, name) for name in names)
+
+
+def scanned_bytes(plan: ResolvedPlan) -> int:
+    """Return the cost, in bytes, of reading those sources of an optimized plan that have a schema."""
+    return sum(_source_bytes(plan.pruned_source(node)) for node in reads_of(plan.root) if node in plan.scans)
+
+
+def _source_bytes(source: PrunedSource) -> int:
+    opening_bytes = source.files * _FILE_OPEN_BYTES
+    if opening_bytes > SMALL_BYTES_MAX:
+        return _TOO_LARGE_BYTES
+    if source.size is not None:
+        return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows * _ROW_BYTES)
+    if listing := scan_listing_of(input_format(source.input.format)):
+        return sum(map(_input_bytes, listing.files))
+    return _TOO_LARGE_BYTES
+
+
+def schemaless_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
+    """Return the cost, in bytes, of reading those sources of a planned job that have no schema."""
+    # A dataset wraps the format of each source that has a schema.
+    is_scanned = [isinstance(source.format, FormatWrapper) for source in graph_of(job).sources]
+    return sum(_input_bytes(planned) for planned in inputs if not is_scanned[planned.source])
+
+
+def _input_bytes(planned: PlannedInput) -> int:
+    if not isinstance(planned, InputFile):
+        # A split that carries its own data, in a large blob if `is_stored`.
+        return _TOO_LARGE_BYTES if planned.is_stored else len(planned.data) + planned.data_bytes
+    if planned.bytes == UNSIZED:
+        return _TOO_LARGE_BYTES
+    ratio = _COMPRESSION_RATIO if compression_of(planned.url) else 1
+    opening_bytes = _OBJECT_OPEN_BYTES if is_object_store(planned.url) else _FILE_OPEN_BYTES
+    return opening_bytes + max(planned.data_bytes, ratio * planned.bytes)

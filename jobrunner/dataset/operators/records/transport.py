@@ -1,0 +1,384 @@
+"""The operators that take records to the table operators and back, for sort, shuffle, distinct, join and windows.
+
+    chunks ─► Pack ─► keys and packed records ─► table operators ─► Unpack ─► chunks
+               └─ headers ─► MergeSummaries ─ broadcast ─────────────┘
+
+The table operators compare only the keys, which are byte strings. So they are planned without the records' types.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import reduce
+from itertools import chain, compress, islice
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, validity
+from jobrunner.data.columns.fields import Fields, as_row
+from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
+from jobrunner.dataset.expressions.tree import WindowCall
+from jobrunner.dataset.operators.chain import OnBatches, Operator, slices_of
+from jobrunner.dataset.operators.fields import FieldStep, KnownFields, add_known_fields, known_fields
+from jobrunner.dataset.operators.origins import yield_buffered
+from jobrunner.dataset.operators.records.chunks import Chunk, chunk_of_packed
+from jobrunner.dataset.operators.records.columns import with_dicts
+from jobrunner.dataset.operators.records.evaluation import ChunkEvaluator
+from jobrunner.dataset.operators.records.field_notes import FIELDS_MAX
+from jobrunner.dataset.operators.records.key_columns import (
+    ChunkKeys,
+    canonical_keys,
+    distinct_keys,
+    join_keys,
+    sort_keys,
+)
+from jobrunner.dataset.operators.records.key_families import KeyFamily, check_families, families_of
+from jobrunner.dataset.operators.records.mixed_columns import ArrowColumn, PackedColumn
+from jobrunner.dataset.operators.tables.aggregation import FoldRows
+from jobrunner.dataset.operators.tables.batches import chunks, concatenated, piece_bytes, take, with_columns
+from jobrunner.dataset.operators.tables.exchange import KEY, ByHash, Part, broadcast
+from jobrunner.dataset.operators.tables.hot_keys import note_hot_key
+from jobrunner.dataset.operators.tables.keys import SortKey, groups_of, sort_order
+from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, pickled, unpacked
+from jobrunner.dataset.operators.tables.windows import (
+    DropHighRanks,
+    FoldPartitions,
+    WindowOperator,
+    as_aggregate,
+    window_operator,
+)
+from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, Directions, Key
+from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.functions.reducers import Count
+from jobrunner.support.errors import NonRetryableError, SpecError
+from jobrunner.support.system.imports import pc
+
+ORDER = f"{HIDDEN_PREFIX}order"
+RECORD = f"{PACKED_PREFIX}record"
+RIGHT_RECORD = f"{PACKED_PREFIX}right"
+ARGUMENT = f"{PACKED_PREFIX}argument"  # Of a window.
+
+UNPACKED_ROWS_MAX = 8_192
+
+# Before a shuffle, choosing the first rows pays only if at most this share of them remains.
+_KEPT_SHARE_MAX = 0.75
+
+
+class Summary(msgspec.Struct):
+    """What the tasks after a shuffle must know about all records of one input."""
+
+    fields: Fields = {}  # For a join: the fields of the rows, in order of appearance. All values are None.
+    has_non_rows: bool = False
+    key_families: set[KeyFamily] = set()
+    argument_types: dict[pa.DataType, None] = {}  # For a window, as an ordered set.
+    # The dataset's fields, including those of dropped records, and whether each is certain. A field is uncertain if it
+    # was only assumed for an empty side, or seen only in a function's results that were then filtered out.
+    known: KnownFields = {}
+
+    @classmethod
+    def merged(cls, batches: Iterable[pa.RecordBatch]) -> "Summary":
+        """Combine results of `to_batch`."""
+        summary = cls()
+        for batch in batches:
+            for fields, has_non_rows, families, argument_types, known in unpacked(batch.column(0)):
+                summary.add_fields(fields)
+                summary.has_non_rows |= has_non_rows
+                summary.key_families.update(families)
+                summary.argument_types |= argument_types
+                add_known_fields(summary.known, known)
+        return summary
+
+    def to_batch(self) -> pa.RecordBatch:
+        # The pickle of a set would differ between attempts.
+        values = self.fields, self.has_non_rows, sorted(self.key_families), self.argument_types, self.known
+        return batch_of({"summary": pickled([values])}, 1)
+
+    def add_chunk(self, chunk: Chunk) -> None:
+        rows = chunk.records if chunk.are_dicts else [row for row in map(as_row, chunk.records) if row is not None]
+        self.has_non_rows |= len(rows) < len(chunk)
+        self.add_fields(chain(*rows[:1], chunk.computed, *filter(None, rows)))
+
+    def add_fields(self, names: Iterable[object]) -> None:
+        self.fields.update(dict.fromkeys(names))
+        if len(self.fields) > FIELDS_MAX:
+            raise NonRetryableError(
+                f"join: the rows have more than {FIELDS_MAX} different field names; nest such data in one field"
+            )
+
+    @property
+    def has_only_non_rows(self) -> bool:
+        return self.has_non_rows and not self.fields
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.fields or self.has_non_rows)
+
+    def add_unseen_fields(self, declared_names: Iterable[object] | None) -> None:
+        """Add the fields of dropped records. If the side is empty, assume the fields that the user has declared."""
+        assumed_names = []
+        if self.is_empty:
+            assumed_names = list(self.known if declared_names is None else declared_names)
+        certain_names = list(self.fields)
+        if not self.has_only_non_rows:
+            certain_names += [name for name, is_certain in self.known.items() if is_certain]
+        self.known = dict.fromkeys(assumed_names, False) | dict.fromkeys(certain_names, True)
+        # The name None stands for records that are not rows.
+        self.has_non_rows |= None in assumed_names
+        self.add_fields(name for name in self.known if name is not None)
+
+
+def summaries(edge: int) -> list[Summary]:
+    """Return the summary of each input, given the position of the broadcast edge from `MergeSummaries`."""
+    return [Summary.merged([row]) for row in slices_of(broadcast([edge]), 1)]
+
+
+class Pack(Operator, frozen=True):
+    """Turn chunks into batches, pass those through the operators `then`, and write a `Summary` as the header."""
+
+    then: tuple[Operator, ...] = ()  # The last one is a partitioner. Without any, only the header is written.
+    key: Key | None = None  # For the column KEY, which is compared for equality.
+    order: Key | None = None  # For the column ORDER.
+    descending: Directions = False
+    count: int = 0  # If nonzero, only the first `count` records in that order are needed.
+    argument: Key | None = None  # For the column ARGUMENT.
+    needs_argument_type: bool = False
+    needs_dicts: bool = False  # See `WindowNode.is_for_filter`.
+    name: str | None = RECORD  # The column for the records, if they are needed.
+    used_fields: tuple[str, ...] | None = None  # The fields that later operators use, or None if unknown.
+    is_join_side: bool = False
+    steps: tuple[FieldStep, ...] = ()  # How the stage's earlier operators change the field names.
+
+    takes = "chunks"
+    gives = "partitioned"
+
+    def run(self, items: Iterator[Chunk]) -> Iterator[Part]:
+        summary = Summary()
+        results: Iterator[Any] = (batch for batch, _ in chunks(self._batches(items, summary), piece_bytes()))
+        for operator in self.then:
+            results = operator.run(results)
+        yield from results
+
+        summary.known = known_fields(self.steps)
+        yield task().output_partitions, summary.to_batch()
+
+    def _batches(self, items: Iterator[Chunk], summary: Summary) -> Iterator[pa.RecordBatch]:
+        readers = {name: ChunkKeys(key) for name, key in ((KEY, self.key), (ORDER, self.order)) if key}
+        evaluator = self.argument and ChunkEvaluator(self.argument.method, self.argument.values)
+        # Records stay whole until all used names have been seen, because the error for a misspelled one lists all.
+        unseen = set(() if self.is_join_side else self.used_fields or ())
+
+        for chunk in chain.from_iterable(map(Chunk.pieces, items)):
+            if self.needs_dicts and not chunk.are_dicts:
+                raise NonRetryableError(
+                    "filter: a window would turn these records into dicts; if that is fine, add it as a column with "
+                    "with_columns(), and filter on that"
+                )
+
+            # An unsupported key must not be blamed on the chunk's first record.
+            for keys in yield_buffered({name: reader.read(chunk) for name, reader in readers.items()}):
+                columns = {name: self._encoded(name, keys[name], summary) for name in keys}
+                if self._shuffles_all_rows_by_key:
+                    _note_hot_key(keys[KEY], columns[KEY])
+
+            if self.count:
+                rows = np.sort(sort_order(batch_of(columns, len(chunk)), [SortKey(ORDER)])[: self.count])
+                chunk = chunk.take(rows)
+                columns[ORDER] = columns[ORDER].take(number_column(rows))
+            if evaluator:
+                (argument,) = evaluator.evaluate(chunk)
+                columns[ARGUMENT] = argument.packed()
+                if self.needs_argument_type:
+                    summary.argument_types |= dict.fromkeys(
+                        evaluator.converted(argument, str(self.argument), chunk).types
+                    )
+
+            if self.is_join_side and (self.name or not self.then):
+                summary.add_chunk(chunk)
+            if unseen and chunk.are_dicts:
+                unseen.difference_update(chunk.computed, *chunk.records)
+            if self.name:
+                columns[self.name] = chunk.packed(None if unseen else self.used_fields)
+            if self.then:
+                yield batch_of(columns, len(chunk))
+
+    @property
+    def _shuffles_all_rows_by_key(self) -> bool:
+        drops_repeats = any(isinstance(operator, FoldRows | FirstInOrder | DropHighRanks) for operator in self.then)
+        return not drops_repeats and any(isinstance(operator, ByHash) for operator in self.then)
+
+    def _encoded(self, name: str, keys: Sequence[object], summary: Summary) -> pa.Array:
+        if name == KEY and not self.is_join_side:
+            return distinct_keys(keys)
+        summary.key_families |= families_of(keys)
+        return join_keys(keys) if name == KEY else sort_keys(keys, self.descending)
+
+
+def _note_hot_key(keys: Sequence[object], encoded: pa.Array) -> None:
+    # A join divides its null keys among all tasks.
+    if (valid := validity(encoded)) is not None:
+        keys = list(compress(keys, valid.tolist()))
+    note_hot_key(batch_of({KEY: encoded.drop_null()}, len(keys)), [KEY], keys.__getitem__)
+
+
+class FirstInOrder(OnBatches, frozen=True):
+    """Keep the earliest row with the least ORDER for each KEY. Unless the rows are sorted by KEY, others remain too."""
+
+    is_sorted: bool
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        # The last key of a batch may continue in the next one.
+        last_row: list[pa.RecordBatch] = []
+        for batch in filter(len, items):
+            if self.is_sorted:
+                kept = self._first_rows(concatenated([*last_row, batch]))
+                last_row = [kept.slice(len(kept) - 1)]
+                yield from filter(len, [kept.slice(0, len(kept) - 1)])
+            else:
+                yield self._first_rows(batch)
+        yield from last_row
+
+    def _first_rows(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        groups = groups_of(batch, [KEY])
+        if not self.is_sorted and len(groups.first_rows) > _KEPT_SHARE_MAX * len(batch):
+            return batch
+
+        order = numbers_of(pc.sort_indices(batch[ORDER])).astype(np.int64)
+        first_ranks = np.full(len(groups.first_rows), len(batch))
+        np.minimum.at(first_ranks, groups.ids[order], np.arange(len(batch)))
+        return take(batch, np.sort(order[first_ranks]))
+
+
+class MergeSummaries(Operator, frozen=True):
+    """Store one summary for each input. Fail if a field of `order` has both text and numbers."""
+
+    edge_counts: tuple[int, ...]  # The number of parent stages that make up each input.
+    order: Key | None = None
+
+    takes = "stored"
+    gives = "partitioned"
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return ()
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
+        for count in self.edge_counts:
+            summary = Summary.merged(chain.from_iterable(islice(items, count)))
+            if self.order is not None:
+                check_families(self.order.method, self.order, summary.key_families)
+            yield 0, summary.to_batch()
+
+
+class Unpack(Operator, frozen=True):
+    summary_edge: int
+
+    takes = "batches"
+    gives = "chunks"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Chunk]:
+        (summary,) = summaries(self.summary_edge)
+        # Later operators of this stage start from these field names.
+        task().noted_fields[0] = summary.known.copy
+        return map(self.chunk_of, slices_of(items, UNPACKED_ROWS_MAX))
+
+    def chunk_of(self, batch: pa.RecordBatch) -> Chunk:
+        return chunk_of_packed(batch.column(RECORD))
+
+
+# --- windows ---------------------------------------------------------------------------------------------------------
+
+
+class PackedWindow(OnBatches, frozen=True):
+    """Add the column `name` to sorted batches. Sums and the like get their type here, from those of all tasks."""
+
+    window: WindowCall
+    name: str
+    summary_edge: int
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return ()
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        (summary,) = summaries(self.summary_edge)
+        window = self.window
+        try:
+            source_type = self._common_type(list(summary.argument_types))
+            yield from self._apply(packed_window_operator(window, self.name, source_type), items, source_type)
+        except ColumnTypeError as error:
+            raise NonRetryableError(f"{window}: {error.reason or error}") from None
+        except SpecError as error:
+            raise NonRetryableError(str(error)) from None
+
+    def _apply(
+        self, operator: WindowOperator, items: Iterator[pa.RecordBatch], source_type: pa.DataType
+    ) -> Iterator[pa.RecordBatch]:
+        return operator.run(self._with_typed_argument(items, source_type))
+
+    def _with_typed_argument(self, items: Iterator[pa.RecordBatch], data_type: pa.DataType) -> Iterator[pa.RecordBatch]:
+        if not self.window.arguments or self.window.name == "shift":
+            return items
+        return (with_columns(rows, {ARGUMENT: self._converted(rows[ARGUMENT], data_type)}) for rows in items)
+
+    def _converted(self, column: pa.Array, data_type: pa.DataType) -> pa.Array:
+        if not computes_with_values(self.window):
+            # A count skips the missing values of pandas and NumPy too.
+            return column_of([None if value is None else True for value in canonical_keys(unpacked(column))])
+        return column if column.type == data_type else column_of(unpacked(column), data_type)
+
+    def _common_type(self, types: Sequence[pa.DataType]) -> pa.DataType:
+        # In UTC, a time could fall on another day.
+        if sum(map(pa.types.is_timestamp, types)) <= 1:
+            with suppress(NoCommonType):
+                return reduce(wider_type, types, pa.null())
+        raise ColumnTypeError(f"the values have the types {', '.join(map(str, types))}; cast() them to one")
+
+
+class FoldPackedWindow(PackedWindow, frozen=True):
+    """The map side of the aggregate that computes a reducer over a window."""
+
+    def _apply(
+        self, operator: WindowOperator, items: Iterator[pa.RecordBatch], source_type: pa.DataType
+    ) -> Iterator[pa.RecordBatch]:
+        return FoldPartitions(as_aggregate([operator]).grouping).run(self._with_typed_argument(items, source_type))
+
+
+class MergePackedWindow(PackedWindow, frozen=True):
+    """The reduce side of that aggregate."""
+
+    takes = "stored"
+
+    def _apply(
+        self, operator: WindowOperator, items: Iterator[StoredBatches], source_type: pa.DataType
+    ) -> Iterator[pa.RecordBatch]:
+        return as_aggregate([operator]).run(items)
+
+
+def packed_window_operator(window: WindowCall, name: str, source_type: pa.DataType) -> WindowOperator:
+    return window_operator(
+        window,
+        name,
+        keys=(KEY,) if window.partition else (),
+        order=(ORDER,) if window.order else (),
+        source=ARGUMENT if window.arguments else None,
+        source_type=source_type,
+    )
+
+
+def computes_with_values(window: WindowCall) -> bool:
+    """Return whether a window needs its argument in one Arrow type. The others only move or count values."""
+    return bool(window.arguments) and window.name != "shift" and window.options.get("reducer") is not Count
+
+
+class UnpackWindow(Unpack, frozen=True):
+    column: str  # The result of `PackedWindow`.
+    name: str  # The field that it becomes.
+
+    def chunk_of(self, batch: pa.RecordBatch) -> Chunk:
+        chunk = with_dicts(super().chunk_of(batch), "window")
+        array = batch.column(self.column)
+        results = PackedColumn(array) if self.column.startswith(PACKED_PREFIX) else ArrowColumn([array])
+        return msgspec.structs.replace(chunk, computed=chunk.computed | {self.name: results})
