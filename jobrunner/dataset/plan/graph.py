@@ -593,6 +593,14 @@ def count_consumers(nodes: Iterable[Node]) -> Counter[Node]:
     return Counter(source for node in nodes for source in node.inputs)
 
 
+def consumers_by_node(root: Node) -> Mapping[Node, Sequence[Node]]:
+    consumers = defaultdict[Node, list[Node]](list)
+    for node in topological(root):
+        for source in node.inputs:
+            consumers[source].append(node)
+    return consumers
+
+
 def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> Node:
     """Replace each node by the result of `rewrite`, which also receives the node's new inputs."""
     copies: dict[Node, Node] = {}

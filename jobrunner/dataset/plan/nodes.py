@@ -679,6 +679,10 @@ def provenance_of(root: Node) -> Provenance:
     return Provenance.combined(read.provenance() for read in reads_of(root))
 
 
+def windows_of(root: Node) -> list[WindowNode]:
+    return [node for node in topological(root) if isinstance(node, WindowNode)]
+
+
 def joins_of(root: Node) -> list[JoinNode]:
     return [node for node in topological(root) if isinstance(node, JoinNode)]
 

@@ -22,6 +22,7 @@ from jobrunner.dataset.plan.graph import InputRole, Node, keeps_unmatched, topol
 from jobrunner.dataset.plan.nodes import JoinNode, KeyFilterNode, KeySetNode, joins_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.rules.pushdown import input_columns
+from jobrunner.dataset.rules.used_columns import prune_columns
 from jobrunner.protocol.client import EDGES_MAX
 
 # The assumed size of a row, for a source whose row count is unknown.
@@ -65,12 +66,13 @@ class _FilterPlace(NamedTuple):
         return self.consumer.inputs[self.position]
 
 
-def with_key_filters(plan: ResolvedPlan) -> Node:
-    """Return the root of a plan with key filters."""
+def filter_by_join_keys(plan: ResolvedPlan) -> Node:
+    """Drop the rows of a join's larger side that cannot match, as near to their source as possible."""
     joins = [join for join in joins_of(plan.root) if plan.joins_tables(join) and not join.functions]
     if not joins:
         return plan.root
-    planner = _FilterPlanner(plan)
+
+    planner = _FilterPlanner(prune_columns(plan))
     for join in joins:
         planner.add(join)
     return planner.rewritten()

@@ -2,88 +2,34 @@
 
 The rules here only mark such nodes. The planners then compile them differently:
 
-- If a filter keeps only the first ranks, as in `rank <= 3`, each task first ranks its own rows, and drops the others.
 - A reducer over a window is computed as an aggregate, and joined to the rows. A join can divide a hot key.
 - A rank over all rows sorts them by ranges, and each task adds the number of rows before its range.
 - A distinct count shuffles by key and value, and then adds up the counts of the tasks.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
 from jobrunner.dataset.expressions.tree import (
-    RANKING_FUNCTIONS,
-    Call,
-    Column,
-    Expression,
-    Literal,
-    conjuncts,
-    disjuncts,
     is_same_expression,
 )
 from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.plan.graph import Node, only_filters_or_projects, topological
-from jobrunner.dataset.plan.nodes import AggregateNode, WindowNode
+from jobrunner.dataset.plan.graph import Node, consumers_by_node, topological
+from jobrunner.dataset.plan.nodes import AggregateNode, WindowNode, windows_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.engine.functions.reducers import CountDistinct
-
-
-def bound_ranks(plan: ResolvedPlan) -> ResolvedPlan:
-    """Find the ranks and row numbers of which a filter keeps only the lowest."""
-    consumers = _consumers(plan)
-    bounds = dict[Node, int]()
-    for node in _windows(plan):
-        if node.window.name in RANKING_FUNCTIONS and (found := list(_rank_bounds(plan, node, consumers))):
-            bounds[node] = max(1, min(found))
-    return replace(plan, rank_bounds=bounds)
-
-
-def _rank_bounds(plan: ResolvedPlan, window: WindowNode, consumers: Mapping[Node, Sequence[Node]]) -> Iterator[int]:
-    """Yield the upper bounds that filters put on a window's column, before any step can notice a missing row."""
-    from jobrunner.dataset.expressions.functions import can_fail  # Lazy, because it imports pyarrow.
-
-    node: Node = window
-    names = {window.name}
-    while len(consumers[node]) == 1 and only_filters_or_projects(node := consumers[node][0]):
-        if any(map(can_fail, node.expressions)):
-            return
-
-        (edge,) = plan.edges(node)
-        if edge.use.condition is not None:
-            yield from _upper_bounds(edge.use.condition, names)
-
-        origins = {name: edge.lineage.origin(name) for name in {*names, *edge.lineage.named}}
-        names = {name for name, origin in origins.items() if origin is not None and origin.column in names}
-
-
-def _upper_bounds(condition: Expression, names: set[str]) -> Iterator[int]:
-    match condition:
-        case Call(name="&"):
-            for term in conjuncts(condition):
-                yield from _upper_bounds(term, names)
-        case Call(name="|"):
-            bounds = [list(_upper_bounds(term, names)) for term in disjuncts(condition)]
-            if all(bounds):
-                yield max(map(min, bounds))
-        case Call(name=">" | ">=" | "==", operands=(Literal(value=int(bound)), Column(name=name))) if name in names:
-            yield bound
-        case Call(name="<" | "<=" | "==", operands=(Column(name=name), Literal(value=int(bound)))) if name in names:
-            yield bound
-        case Call(name="is_in", operands=(Column(name=name),), options={"other": values}) if name in names:
-            if values and all(isinstance(value, int) for value in values):
-                yield max(values)
 
 
 def divide_windows(plan: ResolvedPlan) -> ResolvedPlan:
     """Let several tasks share a window's partition, unless another window needs that partition in one task anyway."""
     by_partition = defaultdict[frozenset[str], list[WindowNode]](list)
-    for node in _windows(plan):
+    for node in windows_of(plan.root):
         by_partition[frozenset(map(str, node.window.partition))].append(node)
 
     estimates = Estimates(plan)
-    consumers = _consumers(plan)
+    consumers = consumers_by_node(plan.root)
     divided = dict[Node, Sequence[WindowNode]]()
     used = dict(plan.used_columns)
     for windows in by_partition.values():
@@ -134,15 +80,3 @@ def divide_distinct_counts(plan: ResolvedPlan) -> ResolvedPlan:
 
 def _counts_distinct(node: AggregateNode) -> bool:
     return any(type(reducer) is CountDistinct for reducer in node.reducers.values())
-
-
-def _windows(plan: ResolvedPlan) -> list[WindowNode]:
-    return [node for node in topological(plan.root) if isinstance(node, WindowNode)]
-
-
-def _consumers(plan: ResolvedPlan) -> Mapping[Node, Sequence[Node]]:
-    consumers = defaultdict[Node, list[Node]](list)
-    for node in topological(plan.root):
-        for source in node.inputs:
-            consumers[source].append(node)
-    return consumers

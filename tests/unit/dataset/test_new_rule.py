@@ -9,6 +9,7 @@ from jobrunner.dataset.plan.graph import Node, rewritten
 from jobrunner.dataset.plan.nodes import LimitNode
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.rules import optimizer
+from jobrunner.dataset.rules.used_columns import prune_columns
 
 ROWS = jr.from_arrow(pa.table({"id": range(100)}))
 
@@ -42,7 +43,7 @@ def test_rewrite_keeps_the_decisions_wherever_it_is_placed(position: int, monkey
     [
         ("DECISIONS", merge_limits, "REWRITES"),
         ("DECISIONS", lambda plan: replace(plan, root=merge_limits(plan)), "REWRITES"),
-        ("REWRITES", optimizer.prune_columns, "DECISIONS"),
+        ("REWRITES", prune_columns, "DECISIONS"),
     ],
 )
 def test_rule_in_the_wrong_list_fails(

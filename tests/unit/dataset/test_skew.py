@@ -17,11 +17,12 @@ import jobrunner as jr
 from jobrunner import col as c
 from jobrunner.dataset.operators.tables import windows
 from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.rules import optimizer, skew
+from jobrunner.dataset.rules import optimizer
+from jobrunner.dataset.rules.used_columns import prune_columns
 
 Step = Callable[[jr.Dataset], jr.Dataset]
 
-PLAIN_DECISIONS = [rule for rule in optimizer.DECISIONS if rule.__module__ != skew.__name__]
+PLAIN_DECISIONS = [prune_columns]
 SCHEMA = pa.schema({"id": "int64", "key": "string", "x": "float64", "n": "int64"})
 ROWS = st.tuples(
     st.sampled_from(["hot", "hot", "hot", "", None]),
