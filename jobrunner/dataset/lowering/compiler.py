@@ -7,7 +7,8 @@ one. For example, `read_csv().filter().groupby().aggregate()` gives two stages:
     read, filter, partial aggregate ──shuffle──► final aggregate
 
 If a node's input has a schema, `on_tables.py` chooses operators on Arrow batches, and calls the branches a *table*.
-Otherwise `on_records.py` chooses operators on Python values.
+Otherwise `on_records.py` chooses operators on Python values. Joins, aggregates, sorts, windows and `map_groups` each
+have a module of their own, which handles both cases.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from jobrunner.dataset.expressions.tree import bindings_in
 from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.lowering.field_tracking import FieldTracker
 from jobrunner.dataset.lowering.known_types import TypeKeeper, with_known_types
+from jobrunner.dataset.lowering.map_groups import groups_of_records, groups_of_table
 from jobrunner.dataset.lowering.on_records import Branches, RecordPlanner
 from jobrunner.dataset.lowering.rescans import find_rescans
 from jobrunner.dataset.lowering.shared_sources import with_shared_sources
@@ -67,7 +69,9 @@ from jobrunner.protocol.values import FIELDS_OUTPUT
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
-    from jobrunner.dataset.lowering.on_tables import TablePlanner, TypedBranches
+    from jobrunner.dataset.lowering.joins import JoinPlanner
+    from jobrunner.dataset.lowering.on_tables import TablePlanner, TableStep, TypedBranches
+    from jobrunner.dataset.lowering.packing import OperationPlanner
 
 Sink = Literal["rows", "lines", "count", "pickles", "encoded"]  # What the output receives.
 
@@ -250,7 +254,7 @@ class Compiler:
         self.plan = optimize(plan, is_ordered=is_ordered)
         self.stages = Stages()
         self.estimates = Estimates(self.plan)
-        self._record_planner = RecordPlanner(self.plan, self.stages, self._compile_packed)
+        self._record_planner = RecordPlanner(self.plan, self.stages)
         self._ordered = ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
@@ -263,11 +267,30 @@ class Compiler:
 
         return TablePlanner(self.plan, stages=self.stages, estimates=self.estimates, records=self._record_planner)
 
-    def _compile_packed(self, node: Node, inputs: Sequence[Branches], is_ordered: bool) -> Branches:
-        from jobrunner.dataset.lowering.on_packed import PackedPlanner  # Lazy, because it imports pyarrow.
+    @cached_property
+    def _join_planner(self) -> JoinPlanner:
+        from jobrunner.dataset.lowering.joins import JoinPlanner  # Lazy, because it imports pyarrow.
 
-        planner = PackedPlanner(self.plan, stages=self.stages, records=self._record_planner, tables=self._table_planner)
-        return planner.compile(node, inputs, is_ordered=is_ordered)
+        return JoinPlanner(self._table_planner)
+
+    def _operation_planner(self, node: Node) -> OperationPlanner | None:
+        """Return the planner of a join, an aggregate, a sort or a window. Each is imported late, with its operators."""
+        match node:
+            case nodes.JoinNode():
+                return self._join_planner
+            case nodes.AggregateNode() | nodes.DistinctNode():
+                from jobrunner.dataset.lowering.aggregates import AggregatePlanner
+
+                return AggregatePlanner(self._table_planner)
+            case nodes.SortNode() | nodes.RandomOrderNode():
+                from jobrunner.dataset.lowering.sorts import SortPlanner
+
+                return SortPlanner(self._table_planner)
+            case nodes.WindowNode():
+                from jobrunner.dataset.lowering.windows import WindowPlanner
+
+                return WindowPlanner(self._table_planner)
+        return None
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
@@ -381,16 +404,15 @@ class Compiler:
             self._read(node)
             return
 
-        is_ordered = node in self._ordered
         tables = self._input_tables(node)
         result: TypedBranches | Branches
         if isinstance(node, nodes.KeySetNode):
             join = self._joins[node]
             side = self._input_tables(join)[node.side]
-            result = [self._table_planner.key_set(node, join, side, is_ordered=join in self._ordered)]
+            result = [self._join_planner.key_set(node, join, side, is_ordered=join in self._ordered)]
         elif isinstance(node, nodes.KeyFilterNode):
-            result = self._table_planner.key_filter(node, tables[0], *self._branches[node.inputs[1]])
-        elif len(tables) == len(node.inputs) and (step := self._table_planner.step_for(node, is_ordered=is_ordered)):
+            result = self._join_planner.key_filter(node, tables[0], *self._branches[node.inputs[1]])
+        elif len(tables) == len(node.inputs) and (step := self._table_step(node)):
             # A user's function can observe the order of the rows.
             result = step(*(map(self._table_planner.in_order, tables.values()) if node.functions else tables.values()))
         else:
@@ -400,13 +422,38 @@ class Compiler:
                     inputs.append(self._table_planner.in_order(tables[position]).branches)
                 else:
                     inputs.append(self._branches[source])
-            result = self._record_planner.compile(node, inputs, is_ordered=is_ordered)
+            result = self._on_records(node, inputs)
 
         if self.plan.is_typed(node):
             self._tables[node] = self._table_planner.to_pruned_table(node, result)
         else:
             assert isinstance(result, Sequence)
             self._branches[node] = result
+
+    def _table_step(self, node: Node) -> TableStep | None:
+        """Return the function that compiles a node from its input tables, or None if it must run on Python values."""
+        is_ordered = node in self._ordered
+        if planner := self._operation_planner(node):
+            return planner.on_tables(node, is_ordered=is_ordered)
+        if isinstance(node, nodes.MapGroupsNode) and node.key.function is None:
+            return partial(groups_of_table, self._table_planner, node, is_ordered=is_ordered)
+        return self._table_planner.step_for(node)
+
+    def _on_records(self, node: Node, inputs: Sequence[Branches]) -> Branches:
+        records = self._record_planner
+        is_ordered = node in self._ordered
+        inputs = records.tracked_inputs(node, inputs)
+
+        branches: Branches
+        if refusal := records.refusal(node):
+            branches = [branch.then(refusal) for branch in inputs[0]]
+        elif planner := self._operation_planner(node):
+            branches = planner.on_records(node, inputs, is_ordered=is_ordered)
+        elif isinstance(node, nodes.MapGroupsNode):
+            branches = [groups_of_records(records, node, inputs[0], is_ordered=is_ordered)]
+        else:
+            branches = records.compile(node, inputs)
+        return records.tracked_result(node, branches)
 
     def _input_tables(self, node: Node) -> dict[int, TypedBranches]:
         """Return the inputs that are tables, by position. Drop their pending sorts if the node ignores the order."""

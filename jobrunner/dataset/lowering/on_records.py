@@ -21,32 +21,25 @@ from jobrunner.data.formats.lazy_imports import arrow_types
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset.expressions.arguments import parse_type
 from jobrunner.dataset.expressions.tree import (
     Call,
-    Column,
     Expression,
-    FunctionCall,
     KnownColumn,
     columns_in,
     operands_of,
     polars_calls_in,
     substitute,
 )
-from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions, Spread, Stages, spread_branch
+from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.lowering.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.lowering.known_types import TypeKeeper
 from jobrunner.dataset.operators.chain import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords
 from jobrunner.dataset.operators.fields import FieldStep
-from jobrunner.dataset.operators.records import grouping
 from jobrunner.dataset.operators.records.columns import Explode, ProjectFields, ToChunks, Where
-from jobrunner.dataset.operators.records.folds import unchanged
 from jobrunner.dataset.operators.records.known_types import FilterMarkedRows
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.plan.graph import InputUse, JoinSpec, Key, Node, PlanEdge, Projection, edges_of, topological
+from jobrunner.dataset.plan.graph import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, topological
 from jobrunner.dataset.plan.schemas import ResolvedPlan
-from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.protocol.run_options import parse_urls
 
@@ -57,12 +50,9 @@ _WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
 class RecordPlanner:
     """Compiles nodes by adding operators on Python values, or on batches of unknown schema, to their branches."""
 
-    def __init__(
-        self, plan: ResolvedPlan, stages: Stages, compile_packed: Callable[[Node, Sequence[Branches], bool], Branches]
-    ) -> None:
-        self._compile_packed = compile_packed
-        self._plan = plan
-        self._stages = stages
+    def __init__(self, plan: ResolvedPlan, stages: Stages) -> None:
+        self.plan = plan
+        self.stages = stages
         self.types = TypeKeeper(plan)
         self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_call_name`.
         self._call_names: dict[tuple[Node, str], str] = {}
@@ -71,53 +61,47 @@ class RecordPlanner:
     @cached_property
     def fields(self) -> FieldTracker:
         # Number the calls in their order now, because the tracker asks for their names from last to first.
-        for node in topological(self._plan.root):
+        for node in topological(self.plan.root):
             keys = (key for use in node.uses for key in use.reads if use.shuffles or key.function is None)
-            for key in () if self._plan.is_typed(*node.inputs) else keys:
+            for key in () if self.plan.is_typed(*node.inputs) else keys:
                 self._call_name(node, key.method)
-        return FieldTracker(self._plan, self._call_name)
+        return FieldTracker(self.plan, self._call_name)
 
-    def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
-        """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
-        edges = self._plan.edges(node)
-        tracked = [[self._prepare_input(edge, branch) for branch in inputs[edge.position]] for edge in edges]
+    def tracked_inputs(self, node: Node, inputs: Sequence[Branches]) -> list[Branches]:
+        """Prepare the branches of each input, so that their field names and types survive the node's operators."""
+        edges = self.plan.edges(node)
+        return [[self._prepare_input(edge, branch) for branch in inputs[edge.position]] for edge in edges]
 
+    def tracked_result(self, node: Node, branches: Branches) -> Branches:
+        """Record what the node's operators have done to the field names."""
         step = field_step(node)
-        return [self.fields.after(node, branch, step) for branch in self._compile(node, tracked, is_ordered=is_ordered)]
+        return [self.fields.after(node, branch, step) for branch in branches]
 
     def _prepare_input(self, edge: PlanEdge, branch: Branch) -> Branch:
         checked = _with_order_check(branch, edge.use)
         return self.types.before(edge, self.fields.before(edge, checked))
 
-    def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
+    def refusal(self, node: Node) -> RefuseRecords | None:
+        """Return an operator that fails at the first record, if the node needs a schema that its input lacks."""
+        if self.plan.is_typed(*node.inputs):
+            return None
+        if isinstance(node, nodes.MapGroupsNode) and node.batch_format is not None:
+            return RefuseRecords(node.describe_missing_schema())
+        return RefuseRecords(nodes.POLARS_NEEDS_SCHEMA) if polars_calls_in(node.expressions) else None
+
+    def compile(self, node: Node, inputs: Sequence[Branches]) -> Branches:
+        """Return the branches of a node that compares no keys."""
         match node:
             case nodes.UnionNode():
                 return [branch for branches in inputs for branch in branches]
             case nodes.LimitNode():
-                return [first_records(self._stages, inputs[0], node)]
+                return [first_records(self.stages, inputs[0], node)]
             case nodes.RepartitionNode():
                 return self.repartition(node, inputs[0])
             case nodes.SampleNode():
                 return self.sample(node, inputs[0])
             case nodes.RowIndexNode():
                 return self.with_row_index(node, inputs[0])
-            case nodes.MapGroupsNode(batch_format=str()) if not self._plan.is_typed(*node.inputs):
-                return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
-            case _ if polars_calls_in(node.expressions) and not self._plan.is_typed(*node.inputs):
-                return [branch.then(RefuseRecords(nodes.POLARS_NEEDS_SCHEMA)) for branch in inputs[0]]
-            case (
-                nodes.SortNode()
-                | nodes.DistinctNode()
-                | nodes.JoinNode()
-                | nodes.WindowNode()
-                | nodes.RandomOrderNode()
-            ):
-                return self._compile_packed(node, inputs, is_ordered)
-            case nodes.AggregateNode():
-                (branch,) = self._compile_packed(node, inputs, is_ordered)
-                return [branch if self._plan.is_typed(node) else self._with_result_types(node, branch)]
-            case nodes.MapGroupsNode():
-                return [self._map_groups(node, inputs[0], is_ordered=is_ordered)]
         return self.narrow(node, inputs[0])
 
     def read(self, node: nodes.ReadNode) -> Branch:
@@ -125,7 +109,7 @@ class RecordPlanner:
         known_names: Sequence[str] = ()
         if type(format := source.format) is JsonLines:
             used = self.used_fields(node)
-            sides = [self._plan.row_schemas[side] for join in nodes.joins_of(self._plan.root) for side in join.inputs]
+            sides = [self.plan.row_schemas[side] for join in nodes.joins_of(self.plan.root) for side in join.inputs]
             joined = tuple(name for name in used or () if any(name in side.types for side in sides))
             source = dataclasses.replace(source, format=with_hints(format, used_fields=used, joined_fields=joined))
             known_names = format.columns
@@ -138,9 +122,9 @@ class RecordPlanner:
 
     def used_fields(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""
-        if node not in self._plan.used_columns or self._plan.is_typed(node):
+        if node not in self.plan.used_columns or self.plan.is_typed(node):
             return None
-        return tuple(sorted(self._plan.used_columns[node]))
+        return tuple(sorted(self.plan.used_columns[node]))
 
     def in_chunks(self, branch: Branch, used: tuple[str, ...] | None, *, keeps_positions: bool = True) -> Branch:
         """If a branch gives single records, collect them in chunks. See `ToChunks`."""
@@ -206,7 +190,7 @@ class RecordPlanner:
         """Make expressions read the fields of `source` in their known types, which Python's values do not keep."""
         # Rewriting them as one tree keeps a shared `apply` shared.
         tree = Call("all", tuple(expressions))
-        types = self._plan.row_schemas[source].types
+        types = self.plan.row_schemas[source].types
         names = [name for name in columns_in(tree) if name in types]
         columns = {name: KnownColumn(name, arrow_types.value_type(types[name])) for name in names}
         return operands_of(substitute(tree, columns)) if columns else expressions
@@ -233,37 +217,6 @@ class RecordPlanner:
                 holder = replace(holder, **{name: key})
         return holder
 
-    def _map_groups(self, node: nodes.MapGroupsNode, branches: Branches, *, is_ordered: bool) -> Branch:
-        """Shuffle pairs of a key and a record, so that a function can stream a group of any size."""
-        by_key: grouping.Keyed = grouping.ByKey(node.key)
-        if node.order is not None:
-            by_key = grouping.ByKeyThenOrder(node.key, node.order, node.descending)
-        by_key = self.with_numbered_keys(by_key, node)
-
-        shuffle = ShuffleOptions(partition=TotalOrder() if is_ordered else None, sort_values=node.order is not None)
-        if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
-            # A single task needs no sampling to order its keys.
-            shuffle = replace(shuffle, partition=None, tasks=1)
-
-        keys = [key for key in asdict(by_key).values() if isinstance(key, Key)]
-        senders = [with_read_steps(branch, *keys) for branch in self._stages.limit_fan_in(branches)]
-        parents = self._stages.close_all(senders, by_key, node.call)
-        return Branch(parents=parents, shuffle=shuffle).then(group_caller(node, self._plan), node.call)
-
-    def _with_result_types(self, node: nodes.AggregateNode, branch: Branch) -> Branch:
-        """Convert the results of aggregates to their declared types, in rows that have no schema to do so."""
-        converted: dict[str, Expression] = {}
-        for name, reducer in node.reducers.items():
-            if reducer.result_type is not None:
-                options = {"type": parse_type(name, reducer.result_type)}
-                shown = type(reducer).__name__
-                converted[name] = FunctionCall("apply", (Column(name),), options, unchanged, shown)
-
-        if not converted:
-            return branch
-        projection = ProjectFields(Projection(converted), "aggregate", marks_floats=self.types.has_marks(node))
-        return self.in_chunks(branch, None).then(projection)
-
     def sample(
         self,
         node: nodes.SampleNode,
@@ -279,9 +232,9 @@ class RecordPlanner:
             return operator_class(edge=edge, branch=position, fraction=node.fraction, seed=node.seed)
 
         def rescan(branch: Branch) -> Branch | None:
-            return narrowed(branch) if _is_plain_scan(branch) and not self._plan.keeps_sources else None
+            return narrowed(branch) if _is_plain_scan(branch) and not self.plan.keeps_sources else None
 
-        return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call, rescan=rescan)
+        return self.stages.numbered(self.stages.limit_fan_in(branches), sampling, node.call, rescan=rescan)
 
     def repartition(self, node: nodes.RepartitionNode, branches: Branches) -> Branches:
         spread = Spread(self.types.in_one_form(node, branches), node.call, is_automatic=False)
@@ -294,7 +247,7 @@ class RecordPlanner:
             operator_class = IndexRows if branch.gives_batches else IndexRecords
             return operator_class(edge=edge, branch=position, name=node.name)
 
-        return self._stages.numbered(self._stages.limit_fan_in(branches), indexing, node.call)
+        return self.stages.numbered(self.stages.limit_fan_in(branches), indexing, node.call)
 
 
 def _is_plain_scan(branch: Branch) -> bool:
@@ -318,22 +271,6 @@ def with_read_steps(branch: Branch, *keys: Key) -> Branch:
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
     return branch
-
-
-def group_caller(node: nodes.MapGroupsNode, plan: ResolvedPlan, *, is_on_tables: bool = False) -> Operator:
-    """Return the operator that calls the function of `map_groups`. `is_on_tables` if batches were shuffled."""
-    order = None if is_on_tables else node.order
-    if node.batch_format is None:
-        return grouping.MapGroups(node.function, order=order)
-    from jobrunner.dataset.operators.tables.whole_groups import MapWholeGroups
-
-    return MapWholeGroups(
-        node.function,
-        order=order,
-        batch_format=node.batch_format,
-        record_schema=None if is_on_tables else plan.arrow_schema(node.inputs[0]),
-        result_schema=node.declared,
-    )
 
 
 def _with_order_check(branch: Branch, use: InputUse) -> Branch:

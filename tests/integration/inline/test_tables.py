@@ -209,7 +209,7 @@ def test_side_that_only_seemed_small_is_not_held(how: str, source: Source, monke
     left = source(k=[1, None, 2, 1, 4, 3], l=range(6))
     right = source(k=[1] * 500 + [None, 3, 2, 3], r=[f"{n:0200}" for n in range(504)])
     expected = collect(left.join(right, "k", how=how, broadcast=True))
-    monkeypatch.setattr("jobrunner.dataset.lowering.on_tables.BROADCAST_MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr("jobrunner.dataset.lowering.joins.BROADCAST_MEMORY_BYTES_MAX", 0)
     in_passes = Mock(wraps=joins._join_in_passes)
     monkeypatch.setattr(joins, "_join_in_passes", in_passes)
     assert collect(left.join(right, "k", how=how), settings=SPILLING) == expected
