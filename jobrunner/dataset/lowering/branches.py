@@ -450,14 +450,14 @@ def _only_loads(branch: Branch) -> bool:
 
 def _sending(branches: Sequence[Branch], *, keeps_splits: bool = False, keeps_places: bool = False) -> list[Branch]:
     """Turn the rows of each branch into batches for `_receiving`, followed by the field names that it has seen."""
-    from jobrunner.dataset.operators.spreading import Send, SendJson, SendKnownFields, SendRecords, SendRows
+    from jobrunner.dataset.operators.spreading import Send, SendJson, SendRecords, SendRows, SendSummary
 
     are_batches = all(branch.gives_batches for branch in branches)
     senders = []
     for branch in branches:
         send: type[Send] = SendJson if branch.gives_parsed_json else SendRecords
         sender = branch.then((SendRows if are_batches else send)(keeps_splits, keeps_places))
-        senders.append(sender.then(SendKnownFields(sender.steps)) if sender.tracks_fields else sender)
+        senders.append(sender.then(SendSummary(sender.steps)) if sender.tracks_fields else sender)
     return senders
 
 

@@ -5,8 +5,7 @@ the job fails. No single task can detect this, so tasks report the fields they h
 
 A field is still considered to exist after a filter has dropped all records that have it. So a task *notes* (saves)
 the names before records are dropped, applies its stage's `FieldStep`s to them, and sends the result to the next stage.
-`records/field_notes.py` has the operators that note them. They follow the rows in `spreading.SendKnownFields`, unless
-the rows are reordered: then they are part of the `Summary` of `records/transport.py`, which every task receives.
+`records/field_notes.py` has the operators that note them. They travel in the `Summary` of `records/summaries.py`.
 """
 
 import sys

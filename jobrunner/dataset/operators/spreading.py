@@ -1,6 +1,6 @@
 """The operators that take rows to another stage as batches, with their field names, and their places in the input.
 
-rows ─► Send ─► SendKnownFields ─► store, gather, or cut into even ranges ─► Receive ─► the steps that follow
+rows ─► Send ─► SendSummary ─► store, gather, or cut into even ranges ─► Receive ─► the steps that follow
 """
 
 import pickle
@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby, pairwise
 from operator import attrgetter
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -22,11 +21,13 @@ from jobrunner.dataset.operators.chain import OnBatches, Operator, chained, trac
 from jobrunner.dataset.operators.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.operators.origins import mark_of_row, task_cursor
 from jobrunner.dataset.operators.records.chunks import Chunk
+from jobrunner.dataset.operators.records.summaries import Summary
 from jobrunner.dataset.operators.tables.batches import with_columns
-from jobrunner.dataset.operators.tables.exchange import FIELDS_COLUMN
+from jobrunner.dataset.operators.tables.exchange import SUMMARY_COLUMN
+from jobrunner.dataset.operators.tables.packing import unpacked
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX
 from jobrunner.engine.functions.context import SplitInfo, StoredBatches, UnknownSplit, task
-from jobrunner.engine.functions.pickling import RowPickler, load_rows
+from jobrunner.engine.functions.pickling import RowPickler
 from jobrunner.support.ids import RecordPosition
 
 _CONTEXT = f"{HIDDEN_PREFIX}context"
@@ -157,14 +158,14 @@ def _current_place() -> bytes:
     return b"" if mark.record is msgspec.UNSET else _encode_place(mark.position(), task().bad_records)
 
 
-class SendKnownFields(OnBatches, frozen=True):
-    """Append a batch with the field names that the task has seen, even in dropped records."""
+class SendSummary(OnBatches, frozen=True):
+    """Append a `Summary` with the field names that the task has seen, even in dropped records."""
 
     steps: tuple[FieldStep, ...]
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         yield from items
-        yield batch_of({FIELDS_COLUMN: binary_column([RowPickler().dump(known_fields(self.steps))])}, 1)
+        yield Summary(known=known_fields(self.steps)).to_batch()
 
 
 # --- receiving -------------------------------------------------------------------------------------------------------
@@ -232,11 +233,10 @@ def receiver(sent_form: str, steps: tuple[Operator, ...] = ()) -> Receive:
 
 
 def _runs_in(batches: Iterable[pa.RecordBatch], fields: KnownFields) -> Iterator[_Run]:
-    """Yield the rows, and add the names from `SendKnownFields` to `fields`."""
+    """Yield the rows, and add the names from `SendSummary` to `fields`."""
     for batch in batches:
-        if FIELDS_COLUMN in batch.schema.names:
-            for sent_fields in _unpickled(batch.column(FIELDS_COLUMN)):
-                add_known_fields(fields, sent_fields)
+        if SUMMARY_COLUMN in batch.schema.names:
+            add_known_fields(fields, Summary.merged([batch]).known)
             continue
 
         if _CONTEXT not in batch.schema.names:
@@ -249,15 +249,11 @@ def _runs_in(batches: Iterable[pa.RecordBatch], fields: KnownFields) -> Iterator
             yield _Run(pickle.loads(contexts[start].as_py()), batch.drop_columns([_CONTEXT])[start:end])
 
 
-def _unpickled(pickles: pa.Array) -> list[Any]:
-    return load_rows(b"".join(pickles.to_pylist()))
-
-
 def _restored(runs: Iterator[_Run], form: str) -> Iterator[object]:
     batches = _with_origins(runs)
     if form == "batches":
         return batches
-    return tracked_records((batch, _unpickled(batch.column(_PICKLE))) for batch in batches)
+    return tracked_records((batch, unpacked(batch.column(_PICKLE))) for batch in batches)
 
 
 def _with_origins(runs: Iterator[_Run]) -> Iterator[pa.RecordBatch]:

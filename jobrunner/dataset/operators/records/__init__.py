@@ -4,6 +4,7 @@
     column_folding aggregate, whose groups cross the shuffle as columns
     grouping       map_groups
     transport      taking records to the table operators and back, for sort, shuffle, distinct, join and windows
+    summaries      the field names and key types that a stage passes on
     joins          merging the records that a join has matched
     key_reader     reading the key of each record; `key_columns` encodes those of whole chunks
     key_families   finding keys that cannot match or be sorted together

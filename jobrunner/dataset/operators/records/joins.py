@@ -23,7 +23,8 @@ from jobrunner.dataset.operators.records.chunks import Chunk, chunk_of_packed, f
 from jobrunner.dataset.operators.records.key_columns import ChunkKeys, join_keys
 from jobrunner.dataset.operators.records.key_families import KeyFamily, families_of, type_errors
 from jobrunner.dataset.operators.records.mixed_columns import MixedColumn
-from jobrunner.dataset.operators.records.transport import RECORD, RIGHT_RECORD, UNPACKED_ROWS_MAX, Summary, summaries
+from jobrunner.dataset.operators.records.summaries import Summary, summaries
+from jobrunner.dataset.operators.records.transport import RECORD, RIGHT_RECORD, UNPACKED_ROWS_MAX
 from jobrunner.dataset.operators.tables.exchange import KEY
 from jobrunner.dataset.operators.tables.joins import BroadcastHashJoin, HashJoin
 from jobrunner.dataset.operators.tables.packing import unpacked

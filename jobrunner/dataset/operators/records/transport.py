@@ -6,7 +6,7 @@
 The table operators compare only the keys, which are byte strings. So they are planned without the records' types.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import reduce
 from itertools import chain, compress, islice
@@ -17,17 +17,15 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, validity
-from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
 from jobrunner.dataset.expressions.tree import WindowCall
 from jobrunner.dataset.operators.chain import OnBatches, Operator, slices_of
-from jobrunner.dataset.operators.fields import FieldStep, KnownFields, add_known_fields, known_fields
+from jobrunner.dataset.operators.fields import FieldStep, known_fields
 from jobrunner.dataset.operators.origins import yield_buffered
 from jobrunner.dataset.operators.records.chunks import Chunk, chunk_of_packed
 from jobrunner.dataset.operators.records.columns import with_dicts
 from jobrunner.dataset.operators.records.evaluation import ChunkEvaluator
-from jobrunner.dataset.operators.records.field_notes import FIELDS_MAX
 from jobrunner.dataset.operators.records.key_columns import (
     ChunkKeys,
     canonical_keys,
@@ -35,14 +33,15 @@ from jobrunner.dataset.operators.records.key_columns import (
     join_keys,
     sort_keys,
 )
-from jobrunner.dataset.operators.records.key_families import KeyFamily, check_families, families_of
+from jobrunner.dataset.operators.records.key_families import check_families, families_of
 from jobrunner.dataset.operators.records.mixed_columns import ArrowColumn, PackedColumn
+from jobrunner.dataset.operators.records.summaries import Summary, summaries
 from jobrunner.dataset.operators.tables.aggregation import FoldRows
 from jobrunner.dataset.operators.tables.batches import chunks, concatenated, piece_bytes, take, with_columns
-from jobrunner.dataset.operators.tables.exchange import KEY, ByHash, Part, broadcast
+from jobrunner.dataset.operators.tables.exchange import KEY, ByHash, Part
 from jobrunner.dataset.operators.tables.hot_keys import note_hot_key
 from jobrunner.dataset.operators.tables.keys import SortKey, groups_of, sort_order
-from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, pickled, unpacked
+from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, unpacked
 from jobrunner.dataset.operators.tables.windows import (
     DropHighRanks,
     FoldPartitions,
@@ -65,74 +64,6 @@ UNPACKED_ROWS_MAX = 8_192
 
 # Before a shuffle, choosing the first rows pays only if at most this share of them remains.
 _KEPT_SHARE_MAX = 0.75
-
-
-class Summary(msgspec.Struct):
-    """What the tasks after a shuffle must know about all records of one input."""
-
-    fields: Fields = {}  # For a join: the fields of the rows, in order of appearance. All values are None.
-    has_non_rows: bool = False
-    key_families: set[KeyFamily] = set()
-    argument_types: dict[pa.DataType, None] = {}  # For a window, as an ordered set.
-    # The dataset's fields, including those of dropped records, and whether each is certain. A field is uncertain if it
-    # was only assumed for an empty side, or seen only in a function's results that were then filtered out.
-    known: KnownFields = {}
-
-    @classmethod
-    def merged(cls, batches: Iterable[pa.RecordBatch]) -> "Summary":
-        """Combine results of `to_batch`."""
-        summary = cls()
-        for batch in batches:
-            for fields, has_non_rows, families, argument_types, known in unpacked(batch.column(0)):
-                summary.add_fields(fields)
-                summary.has_non_rows |= has_non_rows
-                summary.key_families.update(families)
-                summary.argument_types |= argument_types
-                add_known_fields(summary.known, known)
-        return summary
-
-    def to_batch(self) -> pa.RecordBatch:
-        # The pickle of a set would differ between attempts.
-        values = self.fields, self.has_non_rows, sorted(self.key_families), self.argument_types, self.known
-        return batch_of({"summary": pickled([values])}, 1)
-
-    def add_chunk(self, chunk: Chunk) -> None:
-        rows = chunk.records if chunk.are_dicts else [row for row in map(as_row, chunk.records) if row is not None]
-        self.has_non_rows |= len(rows) < len(chunk)
-        self.add_fields(chain(*rows[:1], chunk.computed, *filter(None, rows)))
-
-    def add_fields(self, names: Iterable[object]) -> None:
-        self.fields.update(dict.fromkeys(names))
-        if len(self.fields) > FIELDS_MAX:
-            raise NonRetryableError(
-                f"join: the rows have more than {FIELDS_MAX} different field names; nest such data in one field"
-            )
-
-    @property
-    def has_only_non_rows(self) -> bool:
-        return self.has_non_rows and not self.fields
-
-    @property
-    def is_empty(self) -> bool:
-        return not (self.fields or self.has_non_rows)
-
-    def add_unseen_fields(self, declared_names: Iterable[object] | None) -> None:
-        """Add the fields of dropped records. If the side is empty, assume the fields that the user has declared."""
-        assumed_names = []
-        if self.is_empty:
-            assumed_names = list(self.known if declared_names is None else declared_names)
-        certain_names = list(self.fields)
-        if not self.has_only_non_rows:
-            certain_names += [name for name, is_certain in self.known.items() if is_certain]
-        self.known = dict.fromkeys(assumed_names, False) | dict.fromkeys(certain_names, True)
-        # The name None stands for records that are not rows.
-        self.has_non_rows |= None in assumed_names
-        self.add_fields(name for name in self.known if name is not None)
-
-
-def summaries(edge: int) -> list[Summary]:
-    """Return the summary of each input, given the position of the broadcast edge from `MergeSummaries`."""
-    return [Summary.merged([row]) for row in slices_of(broadcast([edge]), 1)]
 
 
 class Pack(Operator, frozen=True):

@@ -49,7 +49,7 @@ LEVELS_MAX = 3
 KEY = f"{HIDDEN_PREFIX}key"  # The encoded key of a record without a schema.
 
 # A batch with this column describes the rows, and has none. It is not counted, and goes to the first range.
-FIELDS_COLUMN = f"{HIDDEN_PREFIX}fields"
+SUMMARY_COLUMN = f"{HIDDEN_PREFIX}summary"
 
 _BUCKETS_MAX = 64
 
@@ -192,7 +192,7 @@ class AddPositions(OnBatches, frozen=True):
 
 
 def _row_count(batch: pa.RecordBatch) -> int:
-    return len(batch) if batch.schema.get_field_index(FIELDS_COLUMN) < 0 else 0
+    return len(batch) if batch.schema.get_field_index(SUMMARY_COLUMN) < 0 else 0
 
 
 def _count_batch(rows: int) -> pa.RecordBatch:
