@@ -29,11 +29,11 @@ _DESCRIPTORS_MAX = 64
 _MODULES = (
     "cli.app",
     "client.launch.from_python",
-    "dataset.dataset",
+    "dataset.api.dataset",
     "protocol.rpc.http",
     "support.settings.validator",
 )
-_PACKAGES = ("cli.commands", "dataset.expressions", "dataset.records", "dataset.tables")
+_PACKAGES = ("cli.commands", "dataset.expressions", "dataset.operators.records", "dataset.operators.tables")
 
 
 class Request(NamedTuple):
