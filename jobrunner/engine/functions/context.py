@@ -208,7 +208,7 @@ class Task:
     stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Edges that carry batches.
     cache: list[tuple[object, Any]] = field(default_factory=list, init=False)  # The keys and values of `cached`.
     scan_hints: ScanHints = field(default_factory=ScanHints, init=False)
-    _split: SplitInfo | UnknownSplit | None = field(default=None, init=False)
+    reader_split: SplitInfo | UnknownSplit | None = field(default=None, init=False)  # `split` outside concurrent calls.
     whole_split: SplitInfo | UnknownSplit | None = field(default=None, init=False)  # `split` if no record is current.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of the attempt.
@@ -237,12 +237,12 @@ class Task:
         """The byte range that contains the current record. None in reduce tasks and in later steps."""
         call = current_call.get()
         if call is None:
-            return self._split
+            return self.reader_split
         return call.split
 
     @split.setter
     def split(self, split: SplitInfo | UnknownSplit | None) -> None:
-        self._split = split
+        self.reader_split = split
 
     @property
     def job(self) -> JobId:

@@ -26,7 +26,7 @@ from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import BadRecord, RecordReader
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.engine.functions.context import Task, task
+from jobrunner.engine.functions.context import SplitInfo, Task, UnknownSplit, task
 from jobrunner.engine.functions.user_function import AWAIT_HINT
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.error_text import shorten
@@ -217,6 +217,7 @@ class RecordCursor:
     def leave(self) -> None:
         """Clear the current record until the next `enter`."""
         self._source = None
+        self._step = iter(())
 
     def step(self, records: list[object], end: int) -> Iterator[object]:
         """Return an iterator over a slice of the record list that ends at index `end`."""
@@ -238,6 +239,29 @@ class RecordCursor:
         if from_end > len(self._records):
             return CursorMark(source, self._end - from_end)
         return CursorMark(source, self._end - from_end, self._records[-from_end])
+
+    def traced(
+        self, records: Iterator[object], marks: list[CursorMark], splits: list[SplitInfo | UnknownSplit | None]
+    ) -> Iterator[object]:
+        """Yield records that derive from the cursor's, and append the `mark()` and the task's split of each.
+
+        Calling `mark()` for each record would take as long as a cheap user function.
+        """
+        context = task()
+        step = source = None
+        for record in records:
+            if step is self._step and self.pinned is None:
+                last = ~length_hint(step)
+                mark = CursorMark(source, self._end + last, self._records[last])
+            else:
+                mark = self.mark()
+                is_in_step = self.pinned is None and mark.record is not msgspec.UNSET
+                step = self._step if is_in_step else None
+                source = mark.source
+
+            marks.append(mark)
+            splits.append(context.reader_split)
+            yield record
 
 
 def _shown_record(record: object) -> str:

@@ -32,7 +32,7 @@ from jobrunner.dataset.operators.records.pruned_columns import PrunedColumn
 from jobrunner.dataset.operators.tables.batches import columns_of
 from jobrunner.dataset.operators.tables.packing import are_field_names, packed, pickled, unpacked
 from jobrunner.dataset.plan.graph import Projection
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import SplitInfo, UnknownSplit, task
 from jobrunner.engine.runtime.user_code import CursorMark, Steps
 
 _Error = TypeVar("_Error", bound=BaseException)
@@ -248,18 +248,13 @@ def chunks_of(records: Iterator[object], used: Set[str] | None = None) -> Iterat
     """Yield chunks of copies of the records, with their input positions. They need only have the `used` fields."""
     context = task()
     cursor = task_cursor()
-    splits = []
-    marks = []
-
-    def traced_records() -> Iterator[object]:
-        for record in records:
-            splits.append(context.split)
-            marks.append(cursor.mark())
-            yield record
+    splits: list[SplitInfo | UnknownSplit | None] = []
+    marks: list[CursorMark] = []
+    traced_records = cursor.traced(records, marks, splits)
 
     # Before it reads on, `copied_lists` restores the split and the cursor.
-    for copies in copied_lists(traced_records(), first_size=_FIRST_CHUNK_ROWS, used=used, as_dicts=False):
-        chunk = replace(chunk_of_copies(copies, used), mark=marks.__getitem__)
+    for copies in copied_lists(traced_records, first_size=_FIRST_CHUNK_ROWS, used=used, as_dicts=False):
+        chunk = replace(chunk_of_copies(copies, used), mark=marks.copy().__getitem__)
         start = 0
         for context.split, same_split in groupby(splits):
             end = start + len(list(same_split))
@@ -267,5 +262,5 @@ def chunks_of(records: Iterator[object], used: Set[str] | None = None) -> Iterat
             yield chunk.take(np.arange(start, end))
             start = end
 
-        splits = []
-        marks = []
+        splits.clear()
+        marks.clear()
