@@ -587,6 +587,7 @@ def binary_spans(data: bytes | bytearray | Bytes, starts: Integers, ends: Intege
     return wrap_binary(data, offsets).take(number_column(np.arange(1, len(offsets), 2, dtype=np.int32)))
 
 
+@lru_cache(maxsize=64)
 def binary_scalar(value: bytes, data_type: pa.DataType = _BINARY) -> pa.Scalar:
     return binary_column([value], data_type)[0]
 

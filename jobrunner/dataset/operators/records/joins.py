@@ -20,8 +20,8 @@ from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.dataset.operators.chain import Operator, slices_of
 from jobrunner.dataset.operators.fields import KnownFields, add_known_fields
 from jobrunner.dataset.operators.records.chunks import Chunk, chunk_of_packed, fields_of_packed
-from jobrunner.dataset.operators.records.key_columns import ChunkKeys, join_keys
-from jobrunner.dataset.operators.records.key_families import KeyFamily, families_of, type_errors
+from jobrunner.dataset.operators.records.key_columns import ChunkKeys, join_keys, key_families
+from jobrunner.dataset.operators.records.key_families import KeyFamily, type_errors
 from jobrunner.dataset.operators.records.mixed_columns import MixedColumn
 from jobrunner.dataset.operators.records.summaries import Summary, summaries
 from jobrunner.dataset.operators.records.transport import RECORD, RIGHT_RECORD, UNPACKED_ROWS_MAX
@@ -89,7 +89,7 @@ class ProbeChunks(Operator, frozen=True):
         reader = ChunkKeys(self.spec.left)
         for chunk in items:
             keys = reader.read(chunk)
-            if not (families := families_of(keys)) <= left.key_families:
+            if not (families := key_families(keys)) <= left.key_families:
                 left.key_families |= families
                 _check_types(self.spec, left.key_families, right=right.key_families)
 

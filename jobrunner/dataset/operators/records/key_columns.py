@@ -3,8 +3,8 @@
 A key has the same bytes whatever other keys its chunk has, so tasks agree on order and hashes without a common type.
 """
 
-from collections.abc import Sequence
-from itertools import chain, repeat
+from collections.abc import Iterator, Sequence
+from itertools import chain, count, repeat
 from typing import Any
 
 import pyarrow as pa
@@ -21,11 +21,28 @@ from jobrunner.dataset.operators.keys import (
 )
 from jobrunner.dataset.operators.records.chunks import Chunk
 from jobrunner.dataset.operators.records.evaluation import ChunkEvaluator
+from jobrunner.dataset.operators.records.key_families import KeyFamily, families_of
 from jobrunner.dataset.operators.records.key_reader import KeyReader
 from jobrunner.dataset.operators.tables.keys import encoded_keys, joined_bytes
 from jobrunner.dataset.plan.graph import Directions, Key
 from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.runtime.user_code import Steps
+
+
+class _TupleKeys(Sequence[tuple[object, ...]]):
+    """Keys of several fields, which stay apart because they are encoded field by field."""
+
+    def __init__(self, fields: list[Sequence[object]]) -> None:
+        self.fields = fields
+
+    def __len__(self) -> int:
+        return len(self.fields[0])
+
+    def __getitem__(self, row: Any) -> tuple[object, ...]:  # type: ignore[override]
+        return tuple(field[row] for field in self.fields)
+
+    def __iter__(self) -> Iterator[tuple[object, ...]]:
+        return zip(*self.fields, strict=True)
 
 
 class ChunkKeys:
@@ -47,7 +64,7 @@ class ChunkKeys:
             keys = chunk.rows() if chunk.are_dicts else canonical_keys(chunk.rows())
         else:
             fields = [canonical_keys(column.values()) for column in self._evaluator.evaluate(chunk)]
-            keys = list(zip(*fields, strict=True)) if self._key.is_tuple else fields[0]
+            keys = _TupleKeys(fields) if self._key.is_tuple else fields[0]
         return list(map(with_text_uuids, keys)) if self._key.has_text_uuids else keys
 
 
@@ -63,9 +80,17 @@ def _have_tuples(keys: Sequence[object]) -> bool:
 
 def _tuple_fields(keys: Sequence[Any]) -> list[Sequence[object]]:
     """Return the values at each position if all keys are tuples of one length, and otherwise []."""
+    if isinstance(keys, _TupleKeys):
+        return keys.fields
     if set(map(type, keys)) == {tuple} and len(set(map(len, keys))) == 1:
         return list(zip(*keys, strict=True))
     return []
+
+
+def key_families(keys: Sequence[object]) -> set[KeyFamily]:
+    """Like `families_of`, but fast for the keys that `ChunkKeys` has read."""
+    fields = _tuple_fields(keys)
+    return set().union(*map(families_of, fields, count())) if fields else families_of(keys)
 
 
 def _inside(encoded_tuple: bytes, parts: Sequence[pa.Array]) -> pa.Array:

@@ -31,9 +31,10 @@ from jobrunner.dataset.operators.records.key_columns import (
     canonical_keys,
     distinct_keys,
     join_keys,
+    key_families,
     sort_keys,
 )
-from jobrunner.dataset.operators.records.key_families import check_families, families_of
+from jobrunner.dataset.operators.records.key_families import check_families
 from jobrunner.dataset.operators.records.mixed_columns import ArrowColumn, PackedColumn
 from jobrunner.dataset.operators.records.summaries import Summary, summaries
 from jobrunner.dataset.operators.tables.aggregation import FoldRows
@@ -143,7 +144,7 @@ class Pack(Operator, frozen=True):
     def _encoded(self, name: str, keys: Sequence[object], summary: Summary) -> pa.Array:
         if name == KEY and not self.is_join_side:
             return distinct_keys(keys)
-        summary.key_families |= families_of(keys)
+        summary.key_families |= key_families(keys)
         return join_keys(keys) if name == KEY else sort_keys(keys, self.descending)
 
 
