@@ -51,15 +51,15 @@ class MapWholeGroups(MapGroups, frozen=True):
             records = chain.from_iterable(_to_batches(copies.records(), self.record_schema) for copies in lists)
         return to_batch_format(_whole_group(key, records), self.batch_format, method=self.method)
 
-    def items_in(self, result: object) -> Iterator[object]:
-        """Yield the tables in a result as record batches, and its rows as they are."""
+    def items_in(self, result: object) -> Iterable[object]:
+        """Return the tables in a result as record batches, and its rows as they are."""
         if is_table(result):
-            yield from batches_in(result, self.result_schema, method=self.method)
-            return
+            return batches_in(result, self.result_schema, method=self.method)
+        if isinstance(result, dict):
+            return (result,)
 
         items = result if isinstance(result, GeneratorType | chain | list) else super().items_in(result)
-        for item in items:
-            yield from self.items_in(item) if is_frame(item) else (item,)
+        return chain.from_iterable(self.items_in(item) if is_frame(item) else (item,) for item in items)
 
 
 class _ResultRows:
