@@ -20,6 +20,7 @@ MODULES = {
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
     "nested-json": "benchmarks.tables.nested_json",
+    "groups": "benchmarks.tables.groups",
     "windows": "benchmarks.tables.windows",
     "shapes": "benchmarks.tables.shapes",
     "merge": "benchmarks.tables.merge",
