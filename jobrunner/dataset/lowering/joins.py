@@ -66,6 +66,9 @@ from jobrunner.dataset.plan.type_rules import key_types, type_of
 
 _RIGHT_POSITION = f"{HIDDEN_PREFIX}right_position"
 
+# Each join adds to the keys of a pending sort. The rows of a loop are sorted before they carry more of them.
+_PENDING_KEYS_MAX = 16
+
 
 class JoinPlanner(OperationPlanner):
     def __init__(self, tables: TablePlanner) -> None:
@@ -119,6 +122,8 @@ class JoinPlanner(OperationPlanner):
     def _join_side(self, node: nodes.JoinNode, position: int, table: TypedBranches, *, is_ordered: bool) -> "_Side":
         """Return the left (0) or right (1) side of a join. The first call adds any stages that store its rows."""
         if (node, position) not in self._sides:
+            if len(table.order) > _PENDING_KEYS_MAX:
+                table = self._tables.in_order(table)
             side = self._projected_side(node, position, table)
             if self._plan.strategy(node) == "shuffle":
                 side = self._shuffled_side(node, position, side, is_ordered=is_ordered)

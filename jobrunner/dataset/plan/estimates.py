@@ -43,6 +43,9 @@ LARGE_INPUT_BYTES = 4 << 30
 # The number of rows that `explode` or `flat_map` is assumed to make of one. Too high a guess only adds small tasks.
 SPLIT_ROW_PARTS = 1_000
 
+# A higher bound says nothing. In a loop of joins, the number of its digits would double in each round.
+_ROWS_MAX = 1 << 62
+
 _INDEX_BYTES_PER_ROW = 8  # The overhead of a broadcast table's hash index.
 
 # The assumed size of a computed value: that of a decimal256, the widest number.
@@ -164,7 +167,8 @@ class Estimates:
             # At worst, all pairs match. Adding 1 allows for unmatched rows.
             left, right = inputs
             pairs = (left.rows + 1) * (right.rows + 1)
-            return TableSize(pairs, left.bytes * (right.rows + 1) + right.bytes * (left.rows + 1))
+            pair_bytes = left.bytes * (right.rows + 1) + right.bytes * (left.rows + 1)
+            return TableSize(pairs, pair_bytes) if pairs <= _ROWS_MAX else None
         if count.may_multiply:
             return None
 

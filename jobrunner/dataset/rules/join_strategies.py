@@ -15,12 +15,17 @@ from jobrunner.dataset.plan.graph import (
     Projection,
     ordered_nodes,
     rewritten,
+    topological,
 )
 from jobrunner.dataset.plan.lineage import RowSchema
 from jobrunner.dataset.plan.nodes import joins_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.rules.pushdown import push_down_filters
 from jobrunner.dataset.rules.used_columns import prune_columns
+
+# A side with more joins in a row is estimated without being optimized. Otherwise planning a loop would take quadratic
+# time, because each round would optimize all earlier ones.
+_OPTIMIZED_JOINS_MAX = 8
 
 
 def broadcast_small_sides(plan: ResolvedPlan) -> Node:
@@ -44,8 +49,13 @@ def with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> Node:
     of each side is therefore estimated without them.
     """
     ordered = ordered_nodes(plan.root, is_ordered=is_ordered)
+    depths = _join_depths(plan.root)
+    unoptimized = Estimates(plan)
 
     def is_small_alone(side: Node, as_records: bool) -> bool:
+        if depths[side] > _OPTIMIZED_JOINS_MAX:
+            return unoptimized.is_small(side, as_records)
+
         side_plan = replace(plan, root=side, needs_result=True)
         side_plan = replace(side_plan, root=push_down_filters(side_plan))
         return Estimates(prune_columns(side_plan)).is_small(side_plan.root, as_records)
@@ -63,6 +73,14 @@ def with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> Node:
         return plan.with_inputs(node, inputs)
 
     return rewritten(plan.root, rewrite)
+
+
+def _join_depths(root: Node) -> dict[Node, int]:
+    """Return for each node the greatest number of joins between a source and its result."""
+    depths: dict[Node, int] = {}
+    for node in topological(root):
+        depths[node] = max((depths[source] for source in node.inputs), default=0) + isinstance(node, nodes.JoinNode)
+    return depths
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
