@@ -11,6 +11,7 @@
     arrangements    whether a window can use the shuffle and the sort of an earlier one
     spreading       where rows are spread over many tasks, for an expensive function or a join that multiplies them
     shared_sources  one stage for the many sources of a union
+    equal_stages    one stage for the work that the rounds of a loop repeat
     rescans         which scans of a source repeat another, so that its rows count as read once
     field_tracking  where tasks record the field names of records, so that a misspelled name is detected
     known_types     the column types to keep where rows with a schema meet records without one

@@ -227,9 +227,10 @@ class Stages:
             operations.update(dict.fromkeys((*stage.parents, *stage.broadcasts), operations[stage.name]))
         return operations
 
-    def running_any_of(self, calls: Container[CallSite]) -> dict[str, str]:
+    def running_any_of(self, graph: JobGraph, calls: Container[CallSite]) -> dict[str, str]:
         """Map each stage that runs one of these calls to a description of it."""
-        return {name: str(call) for name, own_calls in self._calls.items() for call in own_calls if call in calls}
+        names = (stage.name for stage in graph.stages)
+        return {name: str(call) for name in names for call in self._calls.get(name, ()) if call in calls}
 
     def close(self, branch: Branch) -> str:
         if branch.spread is not None:

@@ -29,6 +29,7 @@ from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.expressions.tree import bindings_in
 from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
+from jobrunner.dataset.lowering.equal_stages import with_equal_stages_merged
 from jobrunner.dataset.lowering.field_tracking import FieldTracker
 from jobrunner.dataset.lowering.known_types import TypeKeeper, with_known_types
 from jobrunner.dataset.lowering.map_groups import groups_of_records, groups_of_table
@@ -185,11 +186,11 @@ def _check_variables(all_nodes: Sequence[Node]) -> None:
 def _finished_graph(compiler: Compiler, sink: Sink, *, root: Node) -> JobGraph:
     """Build the compiler's stages, with what `status` and the run's advice need to know about the dataset."""
     stages = compiler.stages
-    graph = stages.builder.build()
+    graph = with_equal_stages_merged(stages.builder.build())
     if sink == "encoded":
         graph = msgspec.structs.replace(graph, named_outputs={FIELDS_OUTPUT: output_format("jsonl")})
 
-    uneven_calls = stages.running_any_of(calls_that_may_be_uneven(compiler.plan))
+    uneven_calls = stages.running_any_of(graph, calls_that_may_be_uneven(compiler.plan))
     return msgspec.structs.replace(
         graph, dataset_summary=summary(root), operations=stages.operations(graph), uneven_calls=uneven_calls
     )

@@ -3,7 +3,7 @@
 Tables and records use the same hash join. Records are packed beside their encoded keys, and merged after the match.
 """
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from functools import partial, reduce
 from operator import and_
 
@@ -60,6 +60,7 @@ from jobrunner.dataset.plan.graph import (
     Key,
     Node,
     edges_of,
+    fingerprint,
     keeps_unmatched,
 )
 from jobrunner.dataset.plan.type_rules import key_types, type_of
@@ -74,6 +75,7 @@ class JoinPlanner(OperationPlanner):
     def __init__(self, tables: TablePlanner) -> None:
         super().__init__(tables)
         self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. `key_set` and `_join` share them.
+        self._first_keys: dict[Hashable, Key] = {}  # See `_pack_side`.
 
     # --- tables -------------------------------------------------------------------------------------------------------
 
@@ -145,14 +147,15 @@ class JoinPlanner(OperationPlanner):
 
         keys = []
         for expression, data_type in zip(node.uses[position].key.values, common_types, strict=True):
+            new_name = _hidden_name(position, f"key_{len(keys)}")
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
-                keys.append(self._tables.find_or_add(outputs, expression))
+                keys.append(self._tables.find_or_add(outputs, expression, new_name=new_name))
             else:
-                keys.append(self._tables.new_hidden_name())
-                outputs[keys[-1]] = expression
+                keys.append(new_name)
+                outputs[new_name] = expression
 
         # Copy the sort columns, because the join may change the type and the nulls of a key column.
-        order = tuple(replace(sort_key, name=self._tables.new_hidden_name()) for sort_key in table.order)
+        order = tuple(replace(key, name=_hidden_name(position, f"order_{at}")) for at, key in enumerate(table.order))
         outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
         projected = replace(self._tables.project(replace(table, order=()), outputs), order=order)
 
@@ -224,7 +227,7 @@ class JoinPlanner(OperationPlanner):
             table = table.then(RowsWhere(_all_not_null(side.keys)))
         needs_only_keys = position == 1 and node.spec.is_semi_or_anti
         if is_ordered and not needs_only_keys:
-            table = self._tables.with_positions(table)
+            table = self._tables.with_positions(table, new_name=_hidden_name(position, "position"))
         else:
             table = self._tables.keep(replace(table, order=()), list(side.types(side.keys)))
 
@@ -259,6 +262,11 @@ class JoinPlanner(OperationPlanner):
             then = (FoldRows(FIRST_OF_EACH_KEY), *then)
         if not keeps_unmatched(node.spec.how, is_left=is_left):
             then = (RowsWhere(Column(KEY).is_not_null()), *then)
+
+        # Joins that read the same key of the same records use the first one's label, so that their stages are equal.
+        source = node.inputs[0 if is_left else 1]
+        if not key.functions:
+            key = self._first_keys.setdefault((source, is_left, fingerprint(replace(key, method=""))), key)
         return Pack(then, key=key, name=name, used_fields=self._joined_fields(node), is_join_side=True)
 
     def _shuffle_join_records(
@@ -322,6 +330,14 @@ class _Side(msgspec.Struct, frozen=True, eq=False):
 
     def types(self, extras: Sequence[str] = ()) -> Types:
         return {name: self.table.types[name] for name in (*self.columns, *extras)}
+
+
+def _hidden_name(position: int, role: str) -> str:
+    """Return the name of a column that a side of a join adds, and that replaces all its earlier hidden columns.
+
+    The name is the same for every join, so that a side which several joins share compiles to equal stages.
+    """
+    return f"{HIDDEN_PREFIX}side_{position}_{role}"
 
 
 def _all_not_null(names: Sequence[str]) -> Expression:

@@ -159,7 +159,7 @@ class TablePlanner:
         self._hidden_count += 1
         return f"{HIDDEN_PREFIX}{self._hidden_count}"
 
-    def find_or_add(self, outputs: dict[str, Expression], expression: Expression) -> str:
+    def find_or_add(self, outputs: dict[str, Expression], expression: Expression, *, new_name: str = "") -> str:
         """Return the name under which `outputs` has an expression. Add it as a hidden column if necessary."""
         if isinstance(expression, Column):
             output = outputs.get(expression.name)
@@ -172,7 +172,7 @@ class TablePlanner:
             )
             if output is expression or is_same_column:
                 return name
-        name = self.new_hidden_name()
+        name = new_name or self.new_hidden_name()
         outputs[name] = expression
         return name
 
@@ -310,9 +310,9 @@ class TablePlanner:
     def by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
         return self.stages.close_all(self.stages.limit_fan_in(table.branches), ByHash(tuple(keys)), call)
 
-    def with_positions(self, table: TypedBranches) -> TypedBranches:
+    def with_positions(self, table: TypedBranches, *, new_name: str = "") -> TypedBranches:
         """Add row positions as the last sort key, so that the exact order can be restored after a shuffle."""
-        name = self.new_hidden_name()
+        name = new_name or self.new_hidden_name()
         merged = self.stages.limit_fan_in(table.branches)
         branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(merged)]
         return replace(

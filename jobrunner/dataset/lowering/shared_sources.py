@@ -4,9 +4,7 @@ Neighbouring branches are combined if they read different files with the same fo
 Each source has found its own schema and files by then, so sharing changes neither the rows nor their order.
 """
 
-import io
-import pickle
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from typing import cast
 
@@ -21,6 +19,7 @@ from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.dataset.lowering.branches import BRANCHES_MAX, Branch
 from jobrunner.dataset.operators.chain import ChunksByFile, OperatorsByFile
+from jobrunner.dataset.plan.graph import fingerprint
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
@@ -31,7 +30,7 @@ class _FileBranch(msgspec.Struct, frozen=True):
     urls: Sequence[str]
     format: FileInputFormat
     paths: Sequence[str]  # Of its files, as in `task().split`.
-    reader: bytes  # Equal for the branches whose files are read in the same way.
+    reader: Hashable  # Equal for the branches whose files are read in the same way.
 
 
 def with_shared_sources(branches: Sequence[Branch]) -> Sequence[Branch]:
@@ -86,17 +85,8 @@ def _as_file_branch(branch: Branch) -> _FileBranch | None:
         listing = scan_listing_of(format) or list_inputs(urls)
         paths = [local_path(file.url) if is_local(file.url) else file.url for file in listing.files]
         options = (format, branch.read.source.on_error, branch.read.is_for_checks, branch.steps, branch.tracks_fields)
-        return _FileBranch(branch, urls, format, paths, reader=_encoded((options, branch.is_rescan)))
+        return _FileBranch(branch, urls, format, paths, reader=fingerprint((options, branch.is_rescan)))
     return None
-
-
-def _encoded(value: object) -> bytes:
-    """Return bytes that only equal values share. `==` would not do, because it builds an expression."""
-    stream = io.BytesIO()
-    pickler = pickle.Pickler(stream)
-    pickler.fast = True
-    pickler.dump(value)
-    return stream.getvalue()
 
 
 def _combined(group: Sequence[_FileBranch]) -> Branch:
@@ -119,7 +109,7 @@ def _combined(group: Sequence[_FileBranch]) -> Branch:
         combined = replace(combined, source=source, scan=lambda columns: whole_scan)
 
     chains = tuple(member.branch.operators for member in group)
-    if len(set(map(_encoded, chains))) == 1:
+    if len(set(map(fingerprint, chains))) == 1:
         return combined
 
     operator_class = ChunksByFile if first.scan is None else OperatorsByFile

@@ -4,11 +4,13 @@ A node says what its records are, and not how they are computed. This module has
 `nodes.py` has the operations. Analyses use these terms alone.
 """
 
+import io
 import os
+import pickle
 import sys
 from abc import abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from enum import Enum, auto
 from functools import cached_property
 from operator import attrgetter
@@ -607,6 +609,19 @@ def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> 
     for node in topological(root):
         copies[node] = rewrite(node, tuple(copies[source] for source in node.inputs))
     return copies[root]
+
+
+def fingerprint(value: object) -> Hashable:
+    """Return what only equal parts of a plan share. `==` would not do, because it builds an expression."""
+    stream = io.BytesIO()
+    pickler = pickle.Pickler(stream)
+    pickler.fast = True
+    try:
+        pickler.dump(value)
+    except Exception:
+        # A literal may be any object, with a cycle or with its own `__reduce__`.
+        return object()
+    return stream.getvalue()
 
 
 def summary(node: Node) -> str:

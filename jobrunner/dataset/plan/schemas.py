@@ -5,7 +5,7 @@ Some nodes have no schema, such as a `map` without `schema=`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Hashable, Mapping, Sequence, Set
 from contextlib import suppress
 from typing import TypeVar
 
@@ -28,6 +28,7 @@ from jobrunner.dataset.plan.graph import (
     count_consumers,
     downstream,
     edges_of,
+    fingerprint,
     ordered_nodes,
     topological,
     trace_back,
@@ -58,7 +59,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     divided_windows: Mapping[Node, Sequence[WindowNode]] = {}  # With all the windows that each node computes.
     divided_counts: Set[Node] = frozenset()
     unparsed: Mapping[str, pa.DataType] = {}  # CSV columns that stay text until written, with their final types.
-    _pruned: dict[tuple[Node, tuple[str, ...]], PrunedSource] = {}
+    _pruned: dict[tuple[Scan, tuple[str, ...], Hashable], PrunedSource] = {}
 
     def is_typed(self, *nodes: Node) -> bool:
         """Return whether these nodes have closed schemas, so that their rows stay in Arrow."""
@@ -75,7 +76,8 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         """Return the scan of a source with a schema, for its used columns and its hints."""
         assert isinstance(node, ReadNode), node
         columns = self.columns(node)
-        key = (node, tuple(columns))
+        # The copies of a node get the same object, so that their stages are known to be equal.
+        key = (self.scans[node], tuple(columns), fingerprint(node.hints))
         if key not in self._pruned:
             self._pruned[key] = self.scans[node].narrow(columns, node.hints)
         return self._pruned[key]
