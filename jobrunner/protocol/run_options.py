@@ -33,7 +33,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import UnknownOption
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import KEY_CHARS_MAX
-from jobrunner.support.spec.params import Params
+from jobrunner.support.spec.params import Params, encode_param
 
 Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
 OutputMode = Literal["error", "overwrite", "overwrite_all", "append", "overwrite_partitions", "merge"]
@@ -167,7 +167,7 @@ def _parse_items(name: str, value: object) -> object:
 def _parse_params(name: str, value: object) -> Params:
     if not isinstance(value, Mapping):
         raise _invalid(name, value, "a dict of names and values")
-    params = {str(key): _parameter(argument) for key, argument in value.items() if argument is not None}
+    params = {str(key): encode_param(str(key), argument) for key, argument in value.items() if argument is not None}
     if len(params) > _PARAMS_MAX:
         raise SpecError(f"a job can have at most {_PARAMS_MAX} parameters, not {len(params)}")
     for key in params:
@@ -175,12 +175,6 @@ def _parse_params(name: str, value: object) -> Params:
             raise SpecError(f"the parameter name {key!r} may contain only letters, digits, _ and -")
     check_utf8(name, map(str, params.values()))
     return params
-
-
-def _parameter(value: object) -> str | bool:
-    if type(value).__name__ in ("bool", "bool_"):  # Python's or numpy's.
-        return bool(value)
-    return str(value)
 
 
 def _parse_name(name: str, value: object) -> str:

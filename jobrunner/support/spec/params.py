@@ -1,4 +1,4 @@
-"""Job parameters: conversion from strings, and detection of unused parameters.
+"""Job parameters: conversion to and from strings, and detection of unused parameters.
 
     param(name) ──► TaskParams ──► the attempt's notes ──► the job's notes ──► unread_warnings
 
@@ -9,10 +9,13 @@ import json
 import os
 import re
 from ast import literal_eval
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from contextlib import suppress
 from datetime import date, time
 from difflib import get_close_matches
+from enum import Enum
 from functools import cache
+from numbers import Number
 from typing import Any
 
 from jobrunner.support.errors import SpecError
@@ -52,6 +55,44 @@ _NAMES_READ_MAX = 2_000
 
 # The parameters whose default this process has read outside a task, each with the file and line of the call.
 read_outside: dict[str, str] = {}
+
+
+def encode_param(name: str, value: object) -> str | bool:
+    """Return the form in which a value from Python reaches the tasks. Raises SpecError if it would not be exact."""
+    plain = _plain_value(value)
+    if isinstance(plain, bool):
+        return plain
+    if isinstance(plain, str | Number | date | time | os.PathLike) or type(plain).__name__ == "UUID":
+        return str(plain)
+
+    # Only JSON has NaN and infinity.
+    for encode, decode in ((repr, literal_eval), (json.dumps, json.loads)) if _is_collection(plain) else ():
+        with suppress(ValueError, SyntaxError, TypeError):
+            decoded = decode(encode(plain))
+            if type(decoded) is type(plain) and (decoded == plain or repr(decoded) == repr(plain)):
+                return encode(plain)
+
+    raise SpecError(
+        f"param {name!r} is {value!r:.100}, which has no exact form as a parameter; pass a string, a number, a date, a "
+        "path, or a list or dict of strings and numbers, or let the function use the value as a variable",
+        key=f"params.{name}",
+    )
+
+
+def _plain_value(value: Any) -> Any:
+    """Convert NumPy values, enums and subclasses of collections to Python's built-in types, at any depth."""
+    # NumPy would turn some of its times into integers.
+    if type(value).__module__ == "numpy" and hasattr(value, "tolist") and value.dtype.kind not in "mM":
+        value = value.tolist()
+
+    if isinstance(value, Enum):
+        return _plain_value(value.value)
+    if isinstance(value, Mapping):
+        return {_plain_value(key): _plain_value(item) for key, item in value.items()}
+    for classes, plain_class in ((list, list), (tuple, tuple), (Set, set)):
+        if isinstance(value, classes):
+            return plain_class(map(_plain_value, value))
+    return value
 
 
 def refuse_read_outside_task(names: Iterable[str]) -> None:
@@ -217,7 +258,7 @@ def _item_types(default: Any, count: int) -> list[type] | None:
 
 
 def _parse_literal(name: str, text: str, types: tuple[type, ...], expected: str) -> Any:
-    """Parse JSON, or a Python literal: `Job.run(params=...)` sends str() of each value."""
+    """Parse JSON, or a Python literal: `encode_param` sends either."""
     for parse in (json.loads, literal_eval):
         try:
             value = parse(text.strip())

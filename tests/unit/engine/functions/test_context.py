@@ -97,6 +97,9 @@ def test_counter_name_of_str_subclass_is_serializable(name: str) -> None:
         ({1: None}, {}, {1: None}),
         (date(2024, 2, 29), date.min, date(2024, 2, 29)),
         ("false", np.True_, False),
+        (np.array([[1 / 3], [np.inf]]), [], [[1 / 3], [np.inf]]),
+        ({"w": np.arange(2), np.int8(1): (np.float32(0.1),)}, {}, {"w": [0, 1], 1: (float(np.float32(0.1)),)}),
+        (np.array(1 / 3), 0.0, 1 / 3),
     ],
 )
 def test_param_is_converted_to_type_of_default(given: Any, default: Any, expected: Any) -> None:
@@ -110,13 +113,21 @@ def test_param_is_converted_to_type_of_default(given: Any, default: Any, expecte
     ("given", "default"),
     [
         ("1,x", [1]), ("[us,uk]", ["de"]), ("us", {}), ('{"us": 1}', []), ("1,2", [(0, 0)]), ("a,1", ["b", 2]),
-        (np.arange(3), [1]), (range(3), ["a"]), ("1,2", np.zeros(2)), ("x", Decimal(1)),
+        (range(3), ["a"]), ("1,2", np.zeros(2)), ("x", Decimal(1)),
     ],
 )  # fmt: skip
 def test_param_incompatible_with_default_is_rejected(given: Any, default: Any) -> None:
     job = Job(map=lambda line: [(line, param("wanted", default))], on_error="skip")
     with pytest.raises(SpecError, match="param 'wanted' is"):
         run_inline(job, ["a"], params={"wanted": given})
+
+
+@pytest.mark.parametrize(
+    "given", [b"a", object(), [date.min], pa.array([1]), np.array([1], "datetime64[ns]"), {1: np.nan}, np.ma.ones(2)]
+)
+def test_param_without_exact_form_is_refused(given: Any) -> None:
+    with pytest.raises(SpecError, match="has no exact form"):
+        run_inline(Job(map=lambda line: []), ["a"], params={"wanted": given})
 
 
 def test_param_follows_each_default_within_one_task() -> None:
