@@ -59,6 +59,9 @@ logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
 
+# The `Provenance.owners` of each job that this process has submitted, until it sees the job end.
+temporary_inputs: dict[JobId, object] = {}
+
 # How long to wait for a job's cleanup before checking whether a worker is still running it.
 CLEAN_UP_S = 10.0
 
@@ -162,6 +165,7 @@ class JobHandle(NoPublicConstructor):
         Raises UnknownJob if the cluster has no record of the job.
         """
         status = self._connection.call(GetJob(self.id, stale), JobStatus)
+        _release_inputs_if_ended(status)
         _delete_sentinel_if_no_access(status, self._storage)
         return status
 
@@ -255,6 +259,7 @@ class JobHandle(NoPublicConstructor):
                 raise
             raise TimeoutError(f"the state of job {self.id} is unknown: {error}") from error
 
+        _release_inputs_if_ended(status)
         for advice in status.advice:
             # The user may want to restart now.
             if advice.kind == "uneven_calls" and not self._has_warned_of_uneven_calls:
@@ -348,6 +353,11 @@ def wait_while_cleaning_up(handle: JobHandle) -> JobStatus:
         if interval == 0:
             logger.warning("job %s: has ended, and is still deleting its temporary files", handle.id)
     return handle.ended(0, cleanup=True)
+
+
+def _release_inputs_if_ended(status: JobStatus) -> None:
+    if status.state in ENDED:
+        temporary_inputs.pop(JobId(status.id), None)
 
 
 def wait_for_end(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
-from jobrunner.client.remote.handle import ENDED, JobHandle, wait_while_cleaning_up
+from jobrunner.client.remote.handle import ENDED, JobHandle, temporary_inputs, wait_while_cleaning_up
 from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.output_check import sentinel
@@ -119,6 +119,8 @@ def send(cluster: RemoteCluster, built: "BuiltJob") -> JobHandle:
     message = SubmitWithBlobs(built.submit, small)
     _upload_large(cluster, built)
     _upload_missing(cluster, built, message)
+    if owners := [source.origin.owners for source in built.graph.sources if source.origin]:
+        temporary_inputs[built.submit.job] = owners
     try:
         with sentinel(built.plan):
             response = _submit_uploaded(cluster, built, message)

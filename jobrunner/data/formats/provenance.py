@@ -30,6 +30,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
         unknown_versions: The locations of tables that an earlier run has read, at a version that was not recorded.
         missing_tables: The tables of `skip_existing` that did not exist when an earlier job looked for them.
         relations: For a database, its URL if that is known, and the SQL of the table or query.
+        owners: The objects whose deletion deletes temporary files that the job reads.
     """
 
     identity: tuple[str, ...] = ()
@@ -39,6 +40,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     unknown_versions: tuple[str, ...] = ()
     missing_tables: tuple[VersionedTable, ...] = ()
     relations: tuple[tuple[str | None, str], ...] = ()
+    owners: tuple[object, ...] = ()
 
     def latest_versions(self) -> list[TableVersion]:
         """Return the current versions of those `tables` that exist. Raises SpecError."""

@@ -4,6 +4,7 @@ sources          read_parquet, from_items and the other functions that create a 
 dataset          Dataset and GroupedDataset, whose methods add nodes to a plan
 windows          turning the windows in a call's expressions into nodes
 results          running a plan, reading its records back, and explain()
+stored_results   deleting the files of materialize()
 local_execution  the rule for running a query in this process
 slow_paths       the advice of explain()
 spellings        suggestions for the method names of pandas, Polars and Spark

@@ -950,7 +950,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """Run the job now, and return a dataset with the same records, order and schema that reads the stored result.
 
         Use it to get several results from one computation. The files lie where `collect` puts its own, and are deleted
-        when the program ends, unless you name an `output`. A later write is guarded as if it read the original input.
+        when no dataset or job refers to them any more, unless you name an `output`. A later write is guarded as if it
+        read the original input.
 
         Args:
             **options: Where and how this job runs. See `RunOptions`. Later jobs take their own options.

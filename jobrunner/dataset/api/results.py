@@ -1,12 +1,11 @@
 """Running a dataset's job, reading its records back, and describing it.
 
 `collect` and `count` return their results through storage: the job commits an ordinary temporary output, which the
-submitter reads and deletes. `materialize` keeps such an output until the program ends.
+submitter reads and deletes. `materialize` keeps such an output while something refers to it.
 """
 
 from __future__ import annotations
 
-import atexit
 import base64
 import json
 import os
@@ -14,7 +13,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from contextvars import copy_context
 from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -48,6 +46,7 @@ from jobrunner.dataset.api.local_execution import (
     schemaless_bytes,
 )
 from jobrunner.dataset.api.slow_paths import schema_advice
+from jobrunner.dataset.api.stored_results import StoredResult
 from jobrunner.dataset.loads.deferred import DeferredPlan
 from jobrunner.dataset.loads.existing_rows import without_missing_tables
 from jobrunner.dataset.lowering.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
@@ -279,14 +278,13 @@ class Runs:
                     compiled = compile_plan(plan, "encoded", "lines", is_ordered=True)
                 origin = _origin_of(self._node, compiled, options)
 
-            result = cleanup.enter_context(self._finished_job(compiled, options))
+            result = self._run_job(compiled, options, cleanup.enter_context(_with_output(options)))
             # With `job_id`, an earlier run may have stored the records.
             if result.report.committed_by != result.id:
                 origin = replace(origin, unknown_versions=tuple(snapshot.location for snapshot in origin.snapshots))
 
-            stored = _plan_of_stored(compiled, result.output, call, origin, whole_plan(self._node))
-            _close_at_exit(cleanup.pop_all())
-            return stored
+            origin = replace(origin, owners=(StoredResult(result.output, cleanup.pop_all()),))
+            return _plan_of_stored(compiled, result.output, call, origin, whole_plan(self._node))
 
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.is_typed(plan.root):
@@ -315,26 +313,25 @@ class Runs:
 
     def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and call `read` on its result before the temporary output is deleted."""
-        with self._finished_job(compiled, options) as result:
-            return read(result)
+        with _with_output(options) as job_options:
+            return read(self._run_job(compiled, options, job_options))
 
-    @contextmanager
-    def _finished_job(self, compiled: CompiledPlan, options: CollectOptions) -> Iterator[JobResult]:
+    def _run_job(self, compiled: CompiledPlan, options: CollectOptions, job_options: dict[str, Any]) -> JobResult:
+        """Run a query with the user's `options`. `job_options` are the same, but always have an output."""
         job = job_from_graph(
             compiled.graph, outputs=compiled.graph.named_outputs, **select_options(TaskOptions, options)
         )
-        with _with_output(options) as job_options:
-            try:
-                if needs_cluster(self._node, options):
-                    result = _run(job, job_options)
-                else:
-                    result = _run_by_size(job, compiled.optimized, job_options)
-            except TaskError as error:
-                if error.fields.get("is_output_denied") and not options.get("output"):
-                    raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
-                raise
-            self._remember(compiled, result)
-            yield result
+        try:
+            if needs_cluster(self._node, options):
+                result = _run(job, job_options)
+            else:
+                result = _run_by_size(job, compiled.optimized, job_options)
+        except TaskError as error:
+            if error.fields.get("is_output_denied") and not options.get("output"):
+                raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
+            raise
+        self._remember(compiled, result)
+        return result
 
     def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
         # Otherwise there was nothing to run.
@@ -412,17 +409,6 @@ def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite, origin: Pr
     if compiled.gives_batches:
         return decoded(method="map_batches", function=decode_batches)
     return decoded(method="map", function=RecordDecoder(snapshot_of(compiled.graph).classes))
-
-
-def _close_at_exit(cleanup: ExitStack) -> None:
-    """Run a cleanup when this process ends, with the present storage options. A forked child leaves it alone."""
-    owner = os.getpid()
-
-    def close() -> None:
-        if os.getpid() == owner:
-            cleanup.close()
-
-    atexit.register(copy_context().run, close)
 
 
 @contextmanager

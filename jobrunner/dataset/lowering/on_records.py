@@ -47,6 +47,21 @@ Branches = Sequence[Branch]
 _WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
 
 
+class _CallNames:
+    def __init__(self) -> None:
+        self._counts = Counter[str]()  # The number of calls of each method so far.
+        self._names: dict[tuple[Node, str], str] = {}
+
+    def name_of(self, node: Node, method: str) -> str:
+        """Return the name that identifies a node's call of a method within the job, such as "join #2"."""
+        if (node, method) not in self._names:
+            self._counts[method] += 1
+            number = self._counts[method]
+            name, comma, side = method.partition(",")
+            self._names[node, method] = f"{name} #{number}{comma}{side}" if number > 1 else method
+        return self._names[node, method]
+
+
 class RecordPlanner:
     """Compiles nodes by adding operators on Python values, or on batches of unknown schema, to their branches."""
 
@@ -54,8 +69,8 @@ class RecordPlanner:
         self.plan = plan
         self.stages = stages
         self.types = TypeKeeper(plan)
-        self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_call_name`.
-        self._call_names: dict[tuple[Node, str], str] = {}
+        # Not a method: a reference cycle through `fields` would delay the deletion of materialized inputs.
+        self._call_name = _CallNames().name_of
         self._rate_limit_count = 0
 
     @cached_property
@@ -194,15 +209,6 @@ class RecordPlanner:
         names = [name for name in columns_in(tree) if name in types]
         columns = {name: KnownColumn(name, arrow_types.value_type(types[name])) for name in names}
         return operands_of(substitute(tree, columns)) if columns else expressions
-
-    def _call_name(self, node: Node, method: str) -> str:
-        """Return the name that identifies a node's call of a method within the job, such as "join #2"."""
-        if (node, method) not in self._call_names:
-            self._call_counts[method] += 1
-            number = self._call_counts[method]
-            name, comma, side = method.partition(",")
-            self._call_names[node, method] = f"{name} #{number}{comma}{side}" if number > 1 else method
-        return self._call_names[node, method]
 
     def with_numbered_keys(self, holder: _WithKeys, node: Node) -> _WithKeys:
         """Label the keys of an operator or a JoinSpec with the number of their call, as in "join #2"."""

@@ -1,7 +1,9 @@
 """The waits and faults of `LocalCluster`, and its use as `cluster=`."""
 
 import asyncio
+import gc
 import math
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,6 +52,26 @@ def test_datasets_run_on_it(cluster: LocalCluster, tmp_path: Path) -> None:
     assert cluster.client.job(result.id).status().state == "committed"
     with jr.configure(cluster=cluster):
         assert jr.read_json(tmp_path / "out").materialize().collect() == [{"n": 1}]
+
+
+def test_unfinished_run_keeps_its_materialized_input(cluster: LocalCluster, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+
+    def wait(row: dict[str, int]) -> bool:
+        while not gate.exists():
+            time.sleep(0.01)
+        return True
+
+    stored = jr.from_items([{"n": 1}]).materialize()
+    handle = cluster.client.submit(stored.filter(wait).to_job("jsonl"), output=tmp_path / "out")
+    del stored
+    gc.collect()
+    (source,) = handle.status().sources
+    assert Path(source).exists()
+
+    gate.touch()
+    assert list(handle.wait().results()) == ['{"n": 1}']
+    assert not Path(source).exists()
 
 
 def test_waits_outlast_an_abandoned_long_poll(

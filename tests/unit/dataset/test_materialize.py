@@ -1,8 +1,10 @@
-"""`materialize` computes a dataset once, and keeps its records, order and types until the program ends."""
+"""`materialize` computes a dataset once, and keeps its records, order and types while something refers to it."""
 
+import gc
 import os
 import subprocess
 import sys
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -52,6 +54,32 @@ def test_function_runs_once_and_its_local_classes_survive(tmp_path: Path) -> Non
 def test_incremental_source_is_refused(tmp_path: Path) -> None:
     with pytest.raises(jr.SpecError, match="incremental=True"):
         jr.read_csv(tmp_path, incremental=True).select("n").materialize()
+
+
+@pytest.mark.parametrize("source", [ROWS, ITEMS], ids=["table", "records"])
+def test_files_go_with_the_last_reference(
+    source: jr.Dataset[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    def stored() -> int:
+        return len(list(tmp_path.glob("*/out")))
+
+    # A large round must not wait for the collector of cycles.
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    with jr.configure(inline=True):
+        rows = source.select("n").materialize()
+        derived = rows.filter(c("n") < 5)
+        for _ in range(3):
+            rows = rows.join(rows, on="n", how="semi").with_columns(n=c("n") + 1).materialize()
+            assert rows.count() == 40
+        assert (stored(), derived.count()) == (2, 5)
+
+        job = rows.to_job("jsonl")
+        del rows, derived
+        assert stored() == 1
+        assert job.run(output=tmp_path / "written").report.rows_read == 40
 
 
 PROGRAM = """
