@@ -125,6 +125,7 @@ def _master_config(directory: ClusterDir, master_id: int) -> MasterConfig:
         members=directory.members(),
         settings=settings,
         slots=directory.file.slots,
+        files=directory.log_files,
     )
 
 

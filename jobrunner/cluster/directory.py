@@ -38,7 +38,7 @@ from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.files import RealFileSystem, write_atomically
+from jobrunner.support.system.files import FileSystem, RealFileSystem, write_atomically
 from jobrunner.support.system.ownership import other_writers
 from jobrunner.support.system.portability import process_alive, process_start_time
 
@@ -135,6 +135,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
     file: ClusterFile
     token: str
     seeds: tuple[str, ...] = ()  # Where the masters were last seen. On Ray, they move between nodes.
+    log_files: FileSystem | None = None  # For the masters' logs. By default, the real file system.
 
     @classmethod
     def read(cls, path: Path) -> "ClusterDir":
@@ -278,6 +279,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
             members=members,
             snapshot=snapshot,
             rules=self.file.rules,
+            files=self.log_files,
         )
 
     # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing

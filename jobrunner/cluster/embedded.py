@@ -43,7 +43,7 @@ from jobrunner.support.errors import ClusterUnavailable, JobrunnerError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system import portability
-from jobrunner.support.system.files import remove_tree
+from jobrunner.support.system.files import VolatileFileSystem, remove_tree
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.support.system.signals import signal_handler
@@ -279,7 +279,7 @@ class EmbeddedLauncher:
                 from jobrunner.cluster.ray.placement import with_tls
 
                 settings = with_tls(settings, path)
-            directory = create_cluster_dir(path, settings, workers=workers, slots=slots)
+            directory = _without_syncs(create_cluster_dir(path, settings, workers=workers, slots=slots))
             for master_id in range(section.masters):
                 directory.init_master(master_id)
             run.mark_temporary()
@@ -300,6 +300,11 @@ class EmbeddedLauncher:
         """Terminate the supervisor and the fork server without starting a cluster."""
         portability.send_signal(self._pids, signal.SIGKILL)
         _stop_supervisor(self._supervisor, self._pids)
+
+
+def _without_syncs(directory: ClusterDir) -> ClusterDir:
+    """Keep the masters from syncing their logs. A crash of the machine ends the command, and nothing restarts them."""
+    return msgspec.structs.replace(directory, log_files=VolatileFileSystem())
 
 
 def _delete_killed_runs(limits: ResumeSection) -> None:
@@ -427,7 +432,7 @@ class _Supervisor:
         run = RunDirectory(path)
         run.lock()
 
-        directory = ClusterDir.read(path)
+        directory = _without_syncs(ClusterDir.read(path))
         # The children inherit the parsed file.
         settings = directory.settings()
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:

@@ -49,6 +49,8 @@ _POLL_S = 0.05
 # How long to keep the record of a killed job on an object store, so that a later run to the same output can clean up.
 _RECORD_KEPT_S = 30 * 86_400
 
+_open_outputs = set[str]()
+
 
 class RunJob(msgspec.Struct, frozen=True):
     """A run's job. `output` is canonical."""
@@ -258,11 +260,21 @@ def is_temporary_output(url: str) -> bool:
     return bool(temporary_name(url)) or os.path.exists(os.path.join(os.path.dirname(url), _MARKER))
 
 
+def is_own_temporary_output(url: str) -> bool:
+    """Return whether `url` is from a `temporary_output` that this process has open."""
+    return url in _open_outputs
+
+
 @contextlib.contextmanager
 def temporary_output() -> Iterator[str]:
     """Yield a temporary output directory for a job whose result is printed or collected."""
     with locked_temporary_directory() as directory:
-        yield os.path.join(directory, "out")
+        url = os.path.join(directory, "out")
+        _open_outputs.add(url)
+        try:
+            yield url
+        finally:
+            _open_outputs.remove(url)
 
 
 @cache

@@ -10,6 +10,7 @@ from jobrunner.consensus.core.quorums import majority, quorums_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.structs import ClusterSection, Settings
+from jobrunner.support.system.files import FileSystem
 
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ConsensusInfo
@@ -29,6 +30,7 @@ class MasterConfig(msgspec.Struct, frozen=True):
     members: dict[MemberId, tuple[int, str]]
     settings: Settings
     slots: int = 1  # Slots per worker. Used only in backups, so that a restored cluster can start its workers.
+    files: FileSystem | None = None  # For the log. By default, the real file system.
 
     @property
     def address(self) -> str:

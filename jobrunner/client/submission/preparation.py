@@ -21,6 +21,7 @@ from jobrunner.client.submission.requests import urls_of
 from jobrunner.client.submission.resuming import find_resumption
 from jobrunner.client.submission.shuffle_choice import choose_shuffle, with_known_memory
 from jobrunner.client.submission.trial import check_trial_output
+from jobrunner.cluster.run_directory import is_own_temporary_output
 from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.storage.blobs import BlobSpools
@@ -99,6 +100,8 @@ def prepare(
     # 7. Build the plan for the workers.
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffle))
     plan = _for_delivery(plan, settings, spools, is_local=is_local)
+    if in_place and is_own_temporary_output(request.output):
+        plan = msgspec.structs.replace(plan, output=msgspec.structs.replace(plan.output, is_volatile=True))
 
     # 8. Describe the job to the masters.
     return _submission(request, settings, plan, code, one_host=one_host)

@@ -17,7 +17,7 @@ from jobrunner.commit.committer import (
 )
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
-from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
+from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, VolatileDisk
 from jobrunner.commit.directory.maintenance import DirectoryLocation
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
@@ -60,7 +60,7 @@ class DirectoryCommitter(OutputCommitter):
         else:
             self.paths = staging_paths(plan.output.url, plan.job)
         self._plan = plan
-        self._disk = disk or PosixDisk()
+        self._disk = disk or (VolatileDisk() if plan.output.is_volatile else PosixDisk())
         self._tested_devices = None
         if disk is None:
             self._tested_devices = _tested_devices

@@ -6,6 +6,7 @@ is atomic to other processes, except `remove_tree`, which only deletes paths pri
 
 import contextlib
 import errno
+import math
 import os
 import shutil
 import stat
@@ -64,6 +65,8 @@ class FileSink:
     Merely starting kernel write-back is not enough: a disk with a write cache holds the data until it is synced.
     """
 
+    sync_bytes: float = BACKGROUND_SYNC_BYTES
+
     def __init__(self, descriptor: int, path: str | None = None) -> None:
         """Wrap a descriptor. `path` appears in errors, so that users can tell which disk is full."""
         self._descriptor = descriptor
@@ -79,7 +82,7 @@ class FileSink:
             while rest:
                 rest = rest[os.write(self._descriptor, rest) :]
         self._written += len(data)
-        is_due = self._written - self._written_at_last_sync >= BACKGROUND_SYNC_BYTES
+        is_due = self._written - self._written_at_last_sync >= self.sync_bytes
         if is_due and (self._last_sync is None or self._last_sync.done()):
             self._wait_for_thread()
             self._thread = self._thread or ThreadPoolExecutor(1, "sync")
@@ -148,6 +151,7 @@ class PosixDisk:
     """A local or mounted file system. No operation relies on names that a network client has cached."""
 
     must_verify = False
+    _sink_class = FileSink
 
     def mkdir(self, path: str) -> None:
         refresh(path)
@@ -177,7 +181,7 @@ class PosixDisk:
         write_and_close(self.open_new(path), data)
 
     def open_new(self, path: str) -> WritableFile:
-        return FileSink(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE), path)
+        return self._sink_class(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE), path)
 
     def read(self, path: str) -> bytes:
         refresh(path)
@@ -222,6 +226,22 @@ class PosixDisk:
                 if error.errno != errno.ENOTEMPTY:
                     raise
         raise OSError(errno.ENOTEMPTY, "another process keeps writing there", path)
+
+
+class _VolatileSink(FileSink):
+    sync_bytes = math.inf
+
+    def sync(self) -> None:
+        pass
+
+
+class VolatileDisk(PosixDisk):
+    """The disk of a temporary output, which only a program on the same machine reads. Nothing is synced."""
+
+    _sink_class = _VolatileSink
+
+    def sync_directory(self, path: str) -> None:
+        pass
 
 
 def is_directory(status: os.stat_result | None) -> bool:

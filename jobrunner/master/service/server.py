@@ -784,7 +784,7 @@ async def serve_master(
 
     Raises SpecError, CorruptData, LogTooNew or StorageFailed if the master cannot start.
     """
-    store = LogStore.open(str(config.directory), consensus_settings(config.settings))
+    store = LogStore.open(str(config.directory), consensus_settings(config.settings), config.files)
     try:
         check_same_rules(config.settings.cluster, store.identity.rules, config.directory / MEMBER_FILE)
         await check_no_lost_state(config, store)

@@ -223,6 +223,7 @@ class OutputPlan(PlanValue, frozen=True):
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (data/storage/mounts.py).
     formats: tuple[FormatEntry, ...] = ()  # The formats of all the job's outputs, for the manifest.
     is_printed: bool = False  # The output is only printed, so rows become JSON lines if the format cannot hold rows.
+    is_volatile: bool = False  # The output is deleted when the submitter ends, and all tasks run on its machine.
     limit: int = 0  # If not 0, the job reads only this many records of each input.
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
     schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.

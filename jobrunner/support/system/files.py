@@ -161,6 +161,11 @@ class RealFile:
         self._fd = -1
 
 
+class _VolatileFile(RealFile):
+    def sync(self) -> None:
+        pass
+
+
 class RealFileSystem:
     """File operations on the real file system.
 
@@ -221,6 +226,19 @@ class RealFileSystem:
                     logger.warning("%s: waiting for a free file descriptor: %s", path, error.strerror)
             tries += 1
             time.sleep(_DESCRIPTOR_RETRY_S)
+
+
+class VolatileFileSystem(RealFileSystem):
+    """Operations on files that must survive the crash of a process, but not that of the machine. Nothing is synced."""
+
+    def create(self, path: str) -> RealFile:
+        return _VolatileFile(self._open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC))
+
+    def open(self, path: str) -> RealFile:
+        return _VolatileFile(self._open(path, os.O_RDWR))
+
+    def sync_dir(self, directory: str) -> None:
+        pass
 
 
 def user_cache() -> str:

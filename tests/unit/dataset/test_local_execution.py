@@ -215,3 +215,14 @@ def test_thousands_of_tiny_files_are_small_only_if_they_are_local() -> None:
     local = schemaless_bytes(job, [InputFile("/lake/a.json", 100, -1)] * 2_000)
     remote = schemaless_bytes(job, [InputFile("s3://lake/a.json", 100, -1)] * 2_000)
     assert local < SMALL_BYTES_MAX < remote
+
+
+def test_only_temporary_outputs_are_not_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced = list[int]()
+    monkeypatch.setattr(os, "fsync", synced.append)
+    assert numbers().materialize().count() == 3
+    assert not synced
+
+    (tmp_path / "temporary").touch()
+    numbers().materialize(inline=True, output=tmp_path / "out")
+    assert synced
