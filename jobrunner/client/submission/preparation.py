@@ -33,7 +33,7 @@ from jobrunner.engine.planner.build import BuiltJob, ShippedCode, build_job, bui
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision
-from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
+from jobrunner.engine.shipping.packing.pickling import has_user_code, pack_job, snapshot_of
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.support.settings.structs import Settings
@@ -146,14 +146,13 @@ def _pack_code(
     in_place: bool,
 ) -> tuple[ShippedCode, bool]:
     """Return the job's code, and whether it executes locally, which needs little input and no user code."""
+    # Classes of in-memory input are user code: tasks may call their methods.
+    if request.is_small is not None and request.is_small(division.files) and not has_user_code(request.graph):
+        return ShippedCode(bundle=b"", spools=spools), True
+
     snapshot = _snapshot_with_inputs(request, division, output_url=output_url)
     bytes_max = settings.limits.job_bytes_max
     bundle = pack_job(request.graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=bytes_max)
-
-    # Classes of in-memory input are user code: tasks may call their methods.
-    if request.is_small is not None and not snapshot.classes and request.is_small(division.files):
-        return ShippedCode(bundle=bundle, spools=spools), True
-
     resumption.read_code(request.graph, snapshot, bundle)
     return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds()), False
 

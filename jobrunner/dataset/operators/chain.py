@@ -16,7 +16,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, count, groupby, islice, repeat, starmap
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
@@ -133,7 +133,7 @@ class OnBatches(Operator, frozen=True):
     gives: ClassVar[Gives | Literal["chunks"]] = "batches"
 
 
-class Fused(msgspec.Struct, frozen=True):
+class Fused(msgspec.Struct, frozen=True, dict=True):
     """A chain of operators as the map or reduce function of a stage. `takes` is the form of the stage's input."""
 
     operators: tuple[Operator, ...]
@@ -142,7 +142,7 @@ class Fused(msgspec.Struct, frozen=True):
     steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `fields.py`.
     is_rescan: bool = False
 
-    @property
+    @cached_property
     def __jobrunner__(self) -> FunctionTraits:
         steps = [application for operator in self.operators for application in operator.applications]
         return FunctionTraits(

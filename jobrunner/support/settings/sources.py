@@ -48,10 +48,10 @@ def from_flags(sets: Overrides) -> list[SettingsSource]:
 def from_environment(environ: Mapping[str, str]) -> list[SettingsSource]:
     """Return the variables named JOBRUNNER_SECTION__KEY. Others, such as JOBRUNNER_CLUSTER, are not settings."""
     sources = []
-    for variable, value in environ.items():
+    for variable in environ:
         if variable.startswith(_PREFIX) and "__" in variable:
             path = variable.removeprefix(_PREFIX).lower().split("__")
-            sources.append(single_value(f"environment {variable}", path, value))
+            sources.append(single_value(f"environment {variable}", path, environ[variable]))
     return sources
 
 

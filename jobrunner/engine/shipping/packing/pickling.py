@@ -6,12 +6,14 @@ values that the functions can reach. Installed packages are imported from the wo
 
 import contextlib
 import inspect
+import io
 import linecache
 import os
+import pickle
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import Any
 
 import msgspec
@@ -39,6 +41,8 @@ _FILES_DIVISOR = 16
 
 # Minimum space for globals, so that they are not blamed if files fill the bundle.
 _VALUES_BYTES_MIN = 1 << 16
+
+_OWN_PACKAGES = frozenset({"jobrunner", "pyarrow", "numpy", "msgspec", "builtins", "copyreg", "datetime", "decimal"})
 
 
 def pack_job(
@@ -142,6 +146,24 @@ def _sizes_by_name(bundle: Bundle) -> dict[str, int]:
 
 def snapshot_of(job: JobGraph) -> CapturedGlobals:
     return CapturedGlobals(shipped_functions(job), job.module)
+
+
+def has_user_code(job: JobGraph) -> bool:
+    """Return whether a job refers to a class that is not installed. For most jobs, this needs no snapshot."""
+    finder = _ForeignCodeFinder(io.BytesIO())
+    with contextlib.suppress(Exception):
+        finder.dump(shipped_functions(job))
+        return False
+    return bool(snapshot_of(job).classes)
+
+
+class _ForeignCodeFinder(pickle.Pickler):
+    """A pickler that fails unless all classes and functions are those of jobrunner or of what it requires."""
+
+    def reducer_override(self, value: object) -> Any:
+        if isinstance(value, type | FunctionType) and value.__module__.partition(".")[0] not in _OWN_PACKAGES:
+            raise pickle.PicklingError(value)
+        return NotImplemented
 
 
 def _runs_top_level(module: ModuleSource, snapshot: CapturedGlobals) -> bool:
