@@ -176,6 +176,17 @@ def _non_global_generators(values: Iterable[Any]) -> Iterator[Any]:
             yield generator
 
 
+def has_own_generator(values: Sequence[object]) -> bool:
+    """Return whether there is a generator among `values` that `seed_task` does not seed."""
+    # The bit generator of numpy's global RandomState is not a generator of its own.
+    numpy_global = global_generator(_NUMPY)._bit_generator if _NUMPY in sys.modules else None
+    examples = {type(value): value for value in values}
+    classes = {cls for cls, example in examples.items() if is_random_generator(example)}
+    return any(
+        type(value) in classes and value is not numpy_global and not global_generator_name(value) for value in values
+    )
+
+
 def adopt_generators(values: Iterable[object]) -> None:
     """Register the generators among `values` with `seed_task`. Otherwise all tasks would draw the same numbers."""
     for generator in _non_global_generators(values):

@@ -381,6 +381,7 @@ class Agent:
         if not self._core.slots_max:
             for job in self._idle_jobs():
                 self._pool.forget(job)
+            self._pool.forget_all_libraries()
         if message.wants_heartbeat:
             self._session.send_heartbeat()
 
@@ -542,7 +543,9 @@ class Agent:
             bytes_max=plan.attempt.log_bytes_max,
         )
         plan_file = blob_file(self._directory, start.plan)
-        request = ipc.ImportModules(code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements)
+        request = ipc.ImportModules(
+            code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements, plan.library_key
+        )
 
         self._importing[start.token] = job
         try:

@@ -3,7 +3,8 @@
     worker ─fork, before any event loop or thread─► base fork server: imports jobrunner and Arrow
                                                        ├─fork─► slots for commit tasks
                                                        ├─fork─► slots that import a job's modules themselves
-                                                       └─fork─► a job's fork server: imports its modules ─fork─► slots
+                                                       ├─fork─► a job's fork server: imports its modules ─fork─► slots
+                                                       └─fork─► a library server (`libraries.py`) ─fork─► the same
 
 A fork server is single-threaded. It handles the agent's requests and reports child exits. When the agent exits, a fork
 server kills all its descendants and exits. When a fork server dies, its children are killed. User code never runs in
@@ -352,7 +353,7 @@ def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pi
         server.fork(request.child, main, fds, leaves_orphans=bool(request.imports))
 
 
-# --- a job's fork server ----------------------------------------------------------------------------------------------
+# --- a job's fork server, or a library server -------------------------------------------------------------------------
 
 
 def _job_server_main(fds: list[int], agent_pid: int) -> None:
@@ -373,10 +374,13 @@ def _serve_job(sock: socket.socket, agent_pid: int, *received: ipc.ToForkServer)
         if isinstance(request, ipc.ImportModules):
             code = _import_job(server.agent, request, restart=partial(_serve_job, sock, agent_pid, request))
             server.keep_helpers()
-            return
-        assert isinstance(request, ipc.ForkSlot), request
-        slot_fds = server.agent.take_fds(4)
-        server.fork(request.child, lambda: _slot_main(request, slot_fds, code), slot_fds, leaves_orphans=True)
+        elif isinstance(request, ipc.ImportLibraries):
+            _import_libraries(server.agent, request)
+        elif isinstance(request, ipc.ForkSlot) and not request.imports:
+            slot_fds = server.agent.take_fds(4)
+            server.fork(request.child, lambda: _slot_main(request, slot_fds, code), slot_fds, leaves_orphans=True)
+        else:
+            _fork_from_base(server, request, agent_pid)
 
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     agent.waiting += received
@@ -405,6 +409,7 @@ def _import_job(
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
     from jobrunner.engine.runtime.user_code import describe_failure
+    from jobrunner.worker.process.libraries import ImportTracker
 
     result: ipc.ModulesImported | ipc.ImportFailed
     code = None
@@ -412,8 +417,9 @@ def _import_job(
         if request.has_requirements:
             _enter_environment(request.code, restart=restart, on_install=partial(agent.send, ipc.InstallationBegun()))
         _limit_time(request.import_timeout_ms / 1000)
+        imports = ImportTracker()
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(portability.thread_count(), code.open_files)
+        result = ipc.ModulesImported(portability.thread_count(), code.open_files, imports.libraries())
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
@@ -421,6 +427,16 @@ def _import_job(
     flush_stdio()
     agent.send(result)
     return code
+
+
+def _import_libraries(agent: ipc.MessageSocket[ipc.ToForkServer], request: ipc.ImportLibraries) -> None:
+    from jobrunner.worker.process.libraries import import_libraries
+
+    _limit_time(request.import_timeout_ms / 1000)
+    refused = import_libraries(request.libraries, request.directory)
+    _limit_time(0)
+    flush_stdio()
+    agent.send(ipc.LibrariesImported(refused))
 
 
 def _limit_time(seconds: float) -> None:

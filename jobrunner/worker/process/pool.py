@@ -1,6 +1,7 @@
 """Supervision of the agent's child processes: forking, messaging, killing and exit detection.
 
     base fork server ─┬─► spare fork server ─► a job's fork server ─► slots of the job
+                      ├─► a program's library servers, each forked from the last ─► a job's fork server ─► ...
                       └─► slots for commit tasks
 
 The spare fork server is forked in advance, so that a new job does not have to wait for a fork.
@@ -35,6 +36,12 @@ _CLOSE_TIMEOUT_S = 30.0  # A slot whose `close_slot()` takes longer is killed.
 
 # Delay before forking a new spare server, to leave the CPU to the job that just started.
 _SPARE_DELAY_S = 0.05
+
+# Libraries are kept for this many values of `JobPlan.library_key`, and for this long after the start of the last job.
+_LIBRARY_KEYS_MAX = 4
+_LIBRARIES_KEPT_S = 300.0
+
+_LIBRARY_SERVERS_MAX = 16  # For each key. Each job that has imported something new adds one.
 
 
 class PoolEvents(Protocol):
@@ -87,14 +94,51 @@ class _SlotChild(msgspec.Struct, eq=False):
 
 class _ForkServerChild(msgspec.Struct, eq=False):
     child: int
+    parent: ChildLink[ipc.FromForkServer]
     link: ChildLink[ipc.FromForkServer]
     output: ChildOutput
     state: ForkServerState = ForkServerState.SPARE
     job: "_LoadedCode | None" = None
+    libraries: "_SharedLibraries | None" = None  # Set for a library server.
 
     def close(self) -> None:
         self.link.close()
         self.output.close()
+
+
+class _SharedLibraries(msgspec.Struct, eq=False):
+    """The libraries that the jobs with one key have imported. See `libraries.py`."""
+
+    server: _ForkServerChild | None = None  # The latest one that is ready.
+    wanted: dict[str, str] = {}  # The modules that no server has yet, with their files.
+    requested: dict[str, str] = {}  # The modules that a server is importing.
+    variables: dict[bytes, bytes | None] = {}
+    refused: set[str] = set()  # Packages.
+    starts: int = 0
+    imported: asyncio.Event = msgspec.field(default_factory=asyncio.Event)  # Set when the last request has ended.
+    expiry: asyncio.TimerHandle | None = None
+
+    def begin_import(self) -> ipc.Libraries | None:
+        """Return what a new server should import, if one is due."""
+        allowed = {name: file for name, file in self.wanted.items() if ipc.package_of(name) not in self.refused}
+        if self.requested or not allowed or self.starts == _LIBRARY_SERVERS_MAX:
+            return None
+
+        self.requested = allowed
+        self.wanted = {}
+        self.starts += 1
+        self.imported.clear()
+        return ipc.Libraries(allowed, self.variables)
+
+    def end_import(self, server: _ForkServerChild, refused: set[str]) -> None:
+        server.state = ForkServerState.UNUSABLE if refused else ForkServerState.READY
+        if refused:
+            self.refused |= refused
+            self.wanted = self.requested | self.wanted
+        else:
+            self.server = server
+        self.requested = {}
+        self.imported.set()
 
 
 class _LoadedCode(msgspec.Struct, eq=False):
@@ -118,6 +162,7 @@ class Pool:
         self._last_child_id = 0
         self._slots: dict[int, _SlotChild] = {}  # By slot number.
         self._job_code: dict[JobId, _LoadedCode] = {}
+        self._libraries: dict[str, _SharedLibraries] = {}  # By key. The most recently used comes last.
         self._spare_server: _ForkServerChild | None = None
         self._spare_server_timer: asyncio.TimerHandle | None = None
         self._closing = False
@@ -132,6 +177,9 @@ class Pool:
 
     async def import_modules(self, owner: JobId, request: ipc.ImportModules, log: AttemptLog) -> None:
         """Wait until the job's modules are imported. Raises ImportFailure, in which case the next call retries."""
+        if owner not in self._job_code and request.library_key and portability.CAN_FORK_USER_CODE:
+            await self._import_libraries(request, log)
+
         code = self._job_code.get(owner)
         if code is None:
             code = self._job_code[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
@@ -162,7 +210,7 @@ class Pool:
 
         server = code.fork_server
         if server is not None and server.state is ForkServerState.IMPORTING:
-            self._base.send(ipc.KillChild(server.child))
+            server.parent.send(ipc.KillChild(server.child))
         elif server is not None:
             # It kills all its children, then exits.
             server.link.finish()
@@ -192,8 +240,12 @@ class Pool:
     def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
         if job.fork_server is not None:
             return
-        job.fork_server = self._spare_server or self._start_fork_server()
-        self._spare_server = None
+        parent = self._parent_for(job.request)
+        if parent is self._base and self._spare_server is not None:
+            job.fork_server = self._spare_server
+            self._spare_server = None
+        else:
+            job.fork_server = self._start_fork_server(parent)
         job.fork_server.job = job
         job.fork_server.state = ForkServerState.IMPORTING
         job.fork_server.output.switch_log(make_log)
@@ -205,12 +257,18 @@ class Pool:
         if isinstance(message, ipc.ChildForked | ipc.ChildExited):
             self._on_child_message(message)
             return
+        if isinstance(message, ipc.LibrariesImported):
+            assert server.libraries is not None
+            server.libraries.end_import(server, message.refused)
+            self._stop_unused_library_servers()
+            return
         assert server.job is not None
         if isinstance(message, ipc.InstallationBegun):
             server.job.installing_since = time.monotonic()
             return
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
+            self._note_libraries(server.job.owner, message.libraries)
             if message.threads <= 1 and not message.open_files and portability.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
             elif portability.CAN_FORK_USER_CODE:
@@ -235,21 +293,71 @@ class Pool:
             if self._job_code.get(job.owner) is job:
                 self.forget(job.owner)
 
+    # --- libraries ---------------------------------------------------------------------------------------------------
+
+    async def _import_libraries(self, request: ipc.ImportModules, log: AttemptLog) -> None:
+        """Wait until a server has the libraries that earlier jobs with this key have imported, or has refused them."""
+        key = request.library_key
+        shared = self._libraries[key] = self._libraries.pop(key, None) or _SharedLibraries()
+        if shared.expiry is not None:
+            shared.expiry.cancel()
+        shared.expiry = asyncio.get_running_loop().call_later(_LIBRARIES_KEPT_S, self._forget_libraries, key)
+        if len(self._libraries) > _LIBRARY_KEYS_MAX:
+            self._forget_libraries(next(iter(self._libraries)))
+
+        if libraries := shared.begin_import():
+            server = self._start_fork_server(self._parent_for(request))
+            server.state = ForkServerState.IMPORTING
+            server.libraries = shared
+            server.output.switch_log(lambda: log)
+            worker_directory = os.path.dirname(os.path.dirname(request.code))
+            server.link.send(ipc.ImportLibraries(libraries, worker_directory, request.import_timeout_ms))
+        if shared.requested:
+            await shared.imported.wait()
+
+    def _note_libraries(self, owner: JobId | None, libraries: ipc.Libraries | None) -> None:
+        code = self._job_code.get(owner) if owner else None
+        if libraries and code and (shared := self._libraries.get(code.request.library_key)):
+            shared.wanted |= libraries.modules
+            shared.variables |= libraries.variables
+
+    def _parent_for(self, request: ipc.ImportModules) -> ChildLink[ipc.FromForkServer]:
+        """Return the fork server that has the most libraries for a job."""
+        shared = self._libraries.get(request.library_key)
+        return shared.server.link if shared and shared.server else self._base
+
+    def forget_all_libraries(self) -> None:
+        self._libraries.clear()
+        self._stop_unused_library_servers()
+
+    def _forget_libraries(self, key: str) -> None:
+        self._libraries.pop(key, None)
+        self._stop_unused_library_servers()
+
+    def _stop_unused_library_servers(self) -> None:
+        """Stop those that have no children, and from which no job would be forked."""
+        needed = {child.parent for child in self._children.values()}
+        needed.update(shared.server.link for shared in self._libraries.values() if shared.server)
+        servers = [child for child in self._children.values() if isinstance(child, _ForkServerChild)]
+        for server in servers:
+            if server.libraries and server.link not in needed and server.state is not ForkServerState.IMPORTING:
+                server.link.finish()
+
     # --- forks -------------------------------------------------------------------------------------------------------
 
     def _add_spare_server(self) -> None:
         self._spare_server_timer = None
         if self._spare_server is None and self._base.open:
-            self._spare_server = self._start_fork_server()
+            self._spare_server = self._start_fork_server(self._base)
 
-    def _start_fork_server(self) -> _ForkServerChild:
+    def _start_fork_server(self, parent: ChildLink[ipc.FromForkServer]) -> _ForkServerChild:
         self._last_child_id += 1
         agent_end, output, fds = _make_pipes()
         link: ChildLink[ipc.FromForkServer] = ChildLink(
             agent_end, ipc.FromForkServer, lambda message: self._on_fork_server_message(server, message), lambda: None
         )
-        server = self._children[self._last_child_id] = _ForkServerChild(self._last_child_id, link, output)
-        self._base.send(ipc.StartForkServer(server.child), fds)
+        server = self._children[self._last_child_id] = _ForkServerChild(self._last_child_id, parent, link, output)
+        parent.send(ipc.StartForkServer(server.child), fds)
         return server
 
     def _fork_slot(
@@ -285,7 +393,7 @@ class Pool:
         else:
             # Later slots may be able to fork from it.
             self._import_in_fork_server(code, code.log.tail_only)
-            slot = self._fork_slot(number, self._base, imports=code.request)
+            slot = self._fork_slot(number, self._parent_for(code.request), imports=code.request)
         slot.owner = owner
         self._slots[number] = slot
         if not slot.parent.open:
@@ -341,6 +449,7 @@ class Pool:
         if isinstance(message, ipc.AttemptFinished):
             slot.needs_closing = message.needs_closing
             slot.output.drain()
+            self._note_libraries(slot.owner, message.libraries)
         self._events.on_attempt_event(slot.number, message)
 
     # --- exits -------------------------------------------------------------------------------------------------------
@@ -356,6 +465,8 @@ class Pool:
                 self._on_fork_server_exited(child, message)
             else:
                 self._on_slot_exited(child, message)
+            if child.parent is not self._base:
+                self._stop_unused_library_servers()
         elif isinstance(child, _SlotChild):
             child.pid = message.pid
 
@@ -370,7 +481,20 @@ class Pool:
         if server.job is not None:
             server.job.fork_server = None
             self._fail_import(server.job, _import_failure(exit_, tail))
+        if server.libraries is not None:
+            self._on_library_server_exited(server, server.libraries)
         self._report_exits_of(server.link, "its fork server was killed")
+
+    def _on_library_server_exited(self, server: _ForkServerChild, shared: _SharedLibraries) -> None:
+        if server.state is ForkServerState.IMPORTING:
+            shared.end_import(server, set(map(ipc.package_of, shared.requested)))
+        if shared.server is server:
+            shared.server = None
+
+        # Its children have died with it. That is not their jobs' fault.
+        for child in list(self._children.values()):
+            if isinstance(child, _ForkServerChild) and child.parent is server.link:
+                self._on_child_message(ipc.ChildExited(child.child, 1, 0, "its library server was killed"))
 
     def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
         if exit_.error:

@@ -1,0 +1,86 @@
+"""The key under which workers keep the libraries that a job imports. See `worker/process/libraries.py`.
+
+Jobs have the same key if they come from one program, and would import a library under the same conditions.
+"""
+
+import ast
+import hashlib
+import os
+import sys
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType
+
+from jobrunner.engine.graph.limits import StepResources
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.runtime.ipc import package_of
+from jobrunner.engine.shipping.bundle import Bundle
+from jobrunner.engine.shipping.loading.importing import is_installed, is_main_guard, parse_module
+from jobrunner.engine.shipping.packing.pickling import runs_top_level
+from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+from jobrunner.support import bytecode
+
+# Tells this program from others, and keeps the values of its variables secret.
+_SALT = os.urandom(16)
+
+_ENVIRONMENT_NAMES = frozenset({"environ", "environb", "putenv", "load_dotenv"})
+
+# Every fork server has these packages anyway.
+_PRELOADED = frozenset({"jobrunner", "numpy", "pyarrow", *sys.stdlib_module_names})
+
+
+def library_key(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals) -> str:
+    """Return the job's key, or "" if the job must import its libraries itself."""
+    # Such a job has its own packages or its own working directory.
+    if bundle.requirements or bundle.files:
+        return ""
+
+    sources = [module.source for module in bundle.modules if runs_top_level(module, snapshot)]
+    functions = list(filter(bytecode.has_imports, snapshot.codes))
+    if _may_configure_before_import(list(map(_top_level, sources)), functions):
+        return ""
+
+    site_directories = [path for path in map(str, sys.path) if is_installed(path + os.sep) and os.path.exists(path)]
+    conditions = (
+        os.getpid(),
+        dict(os.environ),
+        [os.stat(path).st_mtime_ns for path in site_directories],
+        bundle.sys_path,
+        sources,
+        # A job that may set a variable must not inherit a library from one that does not.
+        [(code.co_code, code.co_names) for code in snapshot.codes if _ENVIRONMENT_NAMES.intersection(code.co_names)],
+        job.resources,
+        sorted(
+            {repr(resources) for stage in job.stages for resources in stage.resources if resources != StepResources()}
+        ),
+        # A query without functions should not wait for the libraries of other jobs.
+        bool(snapshot.codes),
+    )
+    return hashlib.blake2b(ascii(conditions).encode(), key=_SALT, digest_size=16).hexdigest()
+
+
+def _may_configure_before_import(top_levels: Sequence[CodeType], functions: Sequence[CodeType]) -> bool:
+    """Return whether a statement such as `library.mode = 1` or `library.use(1)` may run before a library's import."""
+    imports = {code: bytecode.imports_around_effects(code) for code in (*top_levels, *functions)}
+    if any(_libraries(found.after_effect) for found in imports.values()):
+        return True
+
+    # One module may configure a package, and other code may import more of it.
+    importers = Counter(name for found in imports.values() for name in _libraries(found.all))
+    return any(importers[name] > 1 for code in top_levels for name in _libraries(imports[code].before_effect))
+
+
+def _libraries(modules: Iterable[str]) -> set[str]:
+    return set(map(package_of, modules)) - _PRELOADED
+
+
+@lru_cache(maxsize=256)
+def _top_level(source: bytes) -> CodeType:
+    """Compile the statements that a worker's import of a module runs."""
+    # The import reports a module that cannot be parsed, if the job needs it at all.
+    with suppress(SyntaxError, ValueError):
+        statements = [statement for statement in parse_module(source).body if not is_main_guard(statement)]
+        return compile(ast.Module(statements, []), "<top level>", "exec", dont_inherit=True)
+    return compile("", "<top level>", "exec")

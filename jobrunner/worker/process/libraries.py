@@ -1,0 +1,91 @@
+"""The installed libraries that a program's jobs import, so that its later jobs can inherit them.
+
+    a job's fork server or slot ─Libraries─► agent ─► a library server imports them ─fork─► the next job's fork server
+
+An inherited library must be what the job's own import would have given. So a library is refused if the job has changed
+the environment, or if the import leaves something that forked processes must not share. The submitter excludes a job
+that may configure a library before importing it: see `client/submission/library_key.py`.
+"""
+
+import gc
+import os
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from inspect import getattr_static
+
+from jobrunner.data.formats.detection import escape_surrogates
+from jobrunner.engine.functions.random_numbers import has_own_generator
+from jobrunner.engine.resume.task.opened_files import observer
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.ipc import package_of
+from jobrunner.engine.shipping.loading.importing import importing, is_installed
+from jobrunner.support.system import portability
+from jobrunner.support.system.gc_pause import gc_paused
+
+# A slot sets these for every task.
+_SLOT_VARIABLES = frozenset({b"TMPDIR", b"POLARS_MAX_THREADS"})
+
+
+class ImportTracker:
+    """Finds the installed modules that this process imports, and the variables that it changes, from now on."""
+
+    def __init__(self) -> None:
+        self._modules = set(sys.modules)
+        self._variables = dict(os.environb)
+
+    def libraries(self) -> ipc.Libraries:
+        """Return the modules that are new since the last call, and all changed variables."""
+        files = {name: _file_of(name) for name in list(sys.modules) if name not in self._modules}
+        self._modules.update(files)
+        changed = {name for name, _ in os.environb.items() ^ self._variables.items()} - _SLOT_VARIABLES
+        variables = {name: os.environb.get(name) for name in changed}
+        return ipc.Libraries({name: file for name, file in files.items() if file}, variables)
+
+    def libraries_if_grown(self) -> ipc.Libraries | None:
+        return None if len(sys.modules) == len(self._modules) else self.libraries()
+
+
+def import_libraries(libraries: ipc.Libraries, worker_directory: str) -> set[str]:
+    """Import these modules. Return the packages that jobs must not inherit, in which case this process is useless."""
+    open_before = portability.open_files()
+
+    # `resume` must know the files that the imports read.
+    with importing(), observer.observing(worker_directory):
+        for name, file in libraries.modules.items():
+            if name not in sys.modules and not _import_for_forks(name, open_before):
+                return {package_of(name)}
+            if _file_of(name) != file:
+                return {package_of(name)}
+    observer.end_import()
+
+    # If the libraries have not made these changes, then the job's code has, and the libraries may depend on them.
+    has_same_variables = all(os.environb.get(name) == value for name, value in libraries.variables.items())
+    if has_same_variables and not observer.reads.reuse_blocker:
+        return set()
+    return set(map(package_of, libraries.modules))
+
+
+def _import_for_forks(name: str, open_before: set[tuple[int, int]]) -> bool:
+    """Import a module, and return whether processes can be forked from this one afterwards."""
+    try:
+        with gc_paused(freezes=False):
+            import_module(name)
+            # Each task would draw the same numbers from it. Frozen objects, which are the older ones, are not listed.
+            has_generator = has_own_generator(gc.get_objects())
+            gc.freeze()
+    except Exception:
+        return False
+
+    has_helpers = portability.thread_count() > 1 or portability.children()
+    return not (has_generator or has_helpers or portability.open_files() - open_before)
+
+
+def _file_of(name: str) -> str:
+    """Return the file of an installed module that was imported under this name, or else ""."""
+    module = sys.modules.get(name)
+    # Reading an attribute in the usual way would load a lazy module.
+    spec = getattr_static(module, "__spec__", None)
+    if not isinstance(spec, ModuleSpec) or spec.name != name or not is_installed(spec.origin or ""):
+        return ""
+    return escape_surrogates(spec.origin or "")
