@@ -81,6 +81,8 @@ FUSED_OPERATORS_MAX = 100
 
 _SHOWN_COLUMNS = 40
 
+_ONE_TASK_SORT_ROWS_MAX = 1 << 22  # In the sources of a materialized dataset.
+
 
 class CompiledPlan(msgspec.Struct, frozen=True):
     graph: JobGraph
@@ -139,7 +141,9 @@ def compile_plan(
         rule = None
 
     if rule is None:
-        branches = _output_branches(compiler, parts, is_collected=is_collected)
+        branches = _output_branches(
+            compiler, parts, in_one_task=is_collected or (is_ordered and _has_few_rows(compiler))
+        )
     else:
         branches = compiler.final_branches(needs_order=False)
     branches = _with_row_policy(compiler.after_checks(branches), plan, format)
@@ -212,10 +216,18 @@ def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputForma
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 
-def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:
-    """Return the final branches, whose tasks each write one part of the output."""
+def _has_few_rows(compiler: Compiler) -> bool:
+    """Guess whether one task sorts the result sooner than several that must first sample and partition it."""
+    plan = compiler.plan
+    if compiler.estimates.source_rows(plan.root) > _ONE_TASK_SORT_ROWS_MAX:
+        return False
+    return not any(useful_tasks(plan, join, compiler.estimates) for join in joins_of(plan.root))
+
+
+def _output_branches(compiler: Compiler, parts: int | None, *, in_one_task: bool) -> Branches:
+    """Return the final branches, whose tasks each write one part of the output. See `Compiler.final_branches`."""
     is_small = parts is None and compiler.estimates.is_small(output_of(compiler.plan.root))
-    branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
+    branches = compiler.final_branches(in_one_task=in_one_task or is_small or parts == 1)
     if not parts:
         return branches
     if len(branches) == 1:
