@@ -56,6 +56,12 @@ class ClusterCache:
     def has_cluster(self) -> bool:
         return self._idle is not None
 
+    @property
+    def has_local_cluster(self) -> bool:
+        """True if a cluster is running whose workers are on this machine."""
+        idle = self._idle
+        return idle is not None and idle.spec.ray is None and idle.cluster.is_reusable
+
     def keep(self, cluster: "EmbeddedCluster", spec: EmbeddedSpec) -> None:
         timer = threading.Timer(spec.settings.cluster.idle_ms / 1000, cluster.stop)
         timer.daemon = True

@@ -1,11 +1,12 @@
 """Deciding whether a query runs in the calling process, which requires a small input and no cluster feature.
 
 A source with a schema is measured when the query is compiled. Other sources are measured from the job's plan, so that
-their files are listed only once.
+their files are listed only once. `ClusterChoice` still sends a small query to a cluster whose cores save time.
 """
 
 import glob
 import os
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
 
@@ -32,6 +33,15 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 
 # One CPU processes this much in about the time that a cluster takes to start.
 SMALL_BYTES_MAX = 32 << 20
+
+# One CPU processes this much in about the time that a running cluster adds to a job.
+_JOB_OVERHEAD_BYTES = 6 << 20
+
+# A join, a grouping or a sort of columns costs as much as reading this fraction of their size as text.
+_KEYED_STEP_COST = 1 / 3
+
+# Later steps mostly get fewer rows, so only this many count for each source.
+_KEYED_STEPS_MAX = 3
 
 # The display of a dataset may process this much, which takes a few seconds at most.
 _DISPLAY_BYTES_MAX = 4 * SMALL_BYTES_MAX
@@ -72,6 +82,45 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
     settings = checked_settings(options.get("settings"))
     has_cluster_settings = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
     return has_cluster_settings or bool(settings.output.external_lock)
+
+
+class ClusterChoice:
+    """Decides whether a query that this process could run is worth a cluster.
+
+    As in the ski rental problem, a cluster starts once it would have saved the queries so far as much as a start costs.
+    """
+
+    def __init__(self) -> None:
+        self._missed_bytes = 0.0
+
+    def pays_off(self, work_bytes: float, *, slots: int) -> bool:
+        """Return whether to use a cluster for this much work, in bytes of text. If not, note the time that is lost."""
+        saved_bytes = work_bytes - work_bytes / slots - _JOB_OVERHEAD_BYTES
+        if saved_bytes <= 0:
+            return False
+        from jobrunner.cluster.idle_cluster import cluster_cache  # Lazy, because most small queries never need it.
+
+        self._missed_bytes += saved_bytes
+        if self._missed_bytes < SMALL_BYTES_MAX and not cluster_cache.has_local_cluster:
+            return False
+        self._missed_bytes = 0
+        return True
+
+
+cluster_choice = ClusterChoice()
+
+
+def keyed_bytes(plan: ResolvedPlan) -> float:
+    """Return the cost, in bytes, of the joins, groupings and sorts that follow the sources with a schema."""
+    steps = defaultdict[Node, int](int)  # The most such steps between each node and the result.
+    for node in reversed(topological(plan.root)):
+        for source, use in zip(node.inputs, node.uses, strict=True):
+            is_keyed = use.shuffles and any(key.fields for key in (use.key, *use.compared))
+            steps[source] = max(steps[source], steps[node] + is_keyed)
+
+    sizes = {node: plan.pruned_source(node).size for node in reads_of(plan.root) if node in plan.scans}
+    keyed_sizes = (size.bytes * min(steps[node], _KEYED_STEPS_MAX) for node, size in sizes.items() if size)
+    return _KEYED_STEP_COST * sum(keyed_sizes)
 
 
 def is_quick_to_display(plan: ResolvedPlan) -> bool:

@@ -39,7 +39,9 @@ from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.api.local_execution import (
     SMALL_BYTES_MAX,
+    cluster_choice,
     is_quick_to_display,
+    keyed_bytes,
     looks_large,
     needs_cluster,
     scanned_bytes,
@@ -74,6 +76,7 @@ from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.default_options import configured_options, with_defaults
+from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.run_options import (
     CollectOptions,
     LaunchOptions,
@@ -89,6 +92,7 @@ from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import PlannedInput
 from jobrunner.support.system.portability import machine_bytes, private_bytes
 from jobrunner.support.system.time_limit import OutOfTime, time_limit, within_time_limit
 
@@ -445,15 +449,25 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     from jobrunner.client.launch.from_python import run_query
 
     schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
+    typed_bytes = scanned_bytes(plan)
     # The budget that is left for the sources without a schema.
-    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)
+    spare_bytes = SMALL_BYTES_MAX - typed_bytes
     if spare_bytes < 0 or looks_large(schemaless_reads):
         return _run(job, options)
 
-    if not schemaless_reads:
-        # The query will run in this process, where more tasks would only run in sequence.
-        options = {"mappers": 1, **options, "slots": 1}
-    return run_query(job, _run_options(job, options), lambda inputs: schemaless_bytes(job, inputs) <= spare_bytes)
+    def is_small(inputs: Sequence[PlannedInput]) -> bool:
+        more_bytes = schemaless_bytes(job, inputs)
+        slots = default_slots(checked_settings(options.get("settings")))
+        work_bytes = typed_bytes + keyed_bytes(plan) + more_bytes
+        return more_bytes <= spare_bytes and not cluster_choice.pays_off(work_bytes, slots=slots)
+
+    if schemaless_reads:
+        return run_query(job, _run_options(job, options), is_small)
+    if not is_small(()):
+        return _run(job, options)
+
+    # The query will run in this process, where more tasks would only run in sequence.
+    return run_query(job, _run_options(job, {"mappers": 1, **options, "slots": 1}), lambda inputs: True)
 
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:

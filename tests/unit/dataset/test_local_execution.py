@@ -1,6 +1,7 @@
 """Which queries run in the calling process, and what they leave untouched there."""
 
 import asyncio
+import contextlib
 import gzip
 import os
 import random
@@ -18,13 +19,15 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.launch import from_python, run
-from jobrunner.dataset.api import results
-from jobrunner.dataset.api.local_execution import SMALL_BYTES_MAX, schemaless_bytes
+from jobrunner.cluster.idle_cluster import ClusterCache
+from jobrunner.dataset.api import local_execution, results
+from jobrunner.dataset.api.local_execution import SMALL_BYTES_MAX, ClusterChoice, schemaless_bytes
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.system import portability
 
 
 class ClusterStarted(Exception):
@@ -77,6 +80,26 @@ def test_user_code_needs_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(IN_TASK, "1")
     with pytest.raises(ClusterStarted):
         numbers().count()
+
+
+@pytest.mark.parametrize(("cores", "is_running", "local_rounds"), [(4, False, 2), (4, True, 0), (1, True, 9)])
+def test_loop_moves_to_a_cluster_that_saves_time(
+    monkeypatch: pytest.MonkeyPatch, cores: int, is_running: bool, local_rounds: int
+) -> None:
+    monkeypatch.setattr(portability, "cpu_count", lambda: cores)
+    monkeypatch.setattr(ClusterCache, "has_local_cluster", is_running)
+    monkeypatch.setattr(results, "cluster_choice", ClusterChoice())
+    monkeypatch.setattr(local_execution, "SMALL_BYTES_MAX", 100_000)
+    monkeypatch.setattr(local_execution, "_JOB_OVERHEAD_BYTES", 20_000)
+    rows = jr.from_arrow(pa.table({"x": range(6_000)}))
+
+    rounds = 0
+    with contextlib.suppress(ClusterStarted):
+        while rounds < 9:
+            assert rows.count() == 6_000
+            rows.join(rows, on="x").groupby("x").aggregate(n=jr.Count()).distinct("n").count()
+            rounds += 1
+    assert rounds == local_rounds
 
 
 def test_only_needed_partitions_and_columns_count(tmp_path: Path) -> None:
