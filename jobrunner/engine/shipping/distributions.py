@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
-from functools import cache
+from functools import cache, lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -38,12 +38,20 @@ def normalized(name: str) -> str:
 def installed_distributions() -> dict[str, Distribution]:
     """Return the first distribution of each name on sys.path."""
     installed: dict[str, Distribution] = {}
-    for directory in sys.path:
+    for directory in reversed(sys.path):
         with contextlib.suppress(OSError):
-            for entry in sorted(entry for entry in os.listdir(directory or ".") if entry.endswith("-info")):
-                if match := _METADATA.fullmatch(entry):
-                    installed.setdefault(normalized(match[1]), Distribution(match[2], os.path.join(directory, entry)))
+            entries = "/".join(entry for entry in os.listdir(directory or ".") if entry.endswith("-info"))
+            installed |= _distributions_in(directory, entries)
     return installed
+
+
+@lru_cache(maxsize=64)
+def _distributions_in(directory: str, entries: str) -> dict[str, Distribution]:
+    """Parse the names of metadata directories, which are separated by slashes. Each job does this several times."""
+    found: dict[str, Distribution] = {}
+    for match in filter(None, map(_METADATA.fullmatch, sorted(entries.split("/")))):
+        found.setdefault(normalized(match[1]), Distribution(match[2], os.path.join(directory, match[0])))
+    return found
 
 
 def versions_of(modules: Iterable[str]) -> dict[str, str]:

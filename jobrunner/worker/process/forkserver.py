@@ -322,6 +322,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.engine.shipping.bundle import Bundle
     from jobrunner.engine.shipping.loading.restore import SavedJob
     from jobrunner.protocol.worker import MapOutputs, Winners
+    from jobrunner.worker.process.libraries import import_tracker
 
     # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
     pyarrow.set_cpu_count(1)
@@ -336,6 +337,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     pyarrow.compute.cast(table["value"], pyarrow.float64())
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners, Bundle, SavedJob):
         msgspec.msgpack.Decoder(kind)
+    import_tracker.reset()
     gc.freeze()
     # Tasks hold thousands of records at once. With the default thresholds, the collector would scan them many times.
     gc.set_threshold(5_000, 10, 50)
@@ -409,7 +411,7 @@ def _import_job(
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
     from jobrunner.engine.runtime.user_code import describe_failure
-    from jobrunner.worker.process.libraries import ImportTracker
+    from jobrunner.worker.process.libraries import import_tracker
 
     result: ipc.ModulesImported | ipc.ImportFailed
     code = None
@@ -417,9 +419,8 @@ def _import_job(
         if request.has_requirements:
             _enter_environment(request.code, restart=restart, on_install=partial(agent.send, ipc.InstallationBegun()))
         _limit_time(request.import_timeout_ms / 1000)
-        imports = ImportTracker()
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(portability.thread_count(), code.open_files, imports.libraries())
+        result = ipc.ModulesImported(portability.thread_count(), code.open_files, import_tracker.take())
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)

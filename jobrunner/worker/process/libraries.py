@@ -13,12 +13,14 @@ import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from inspect import getattr_static
+from itertools import islice
 
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.engine.functions.random_numbers import has_own_generator
 from jobrunner.engine.resume.task.opened_files import observer
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.ipc import package_of
+from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shipping.loading.importing import importing, is_installed
 from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
@@ -28,22 +30,32 @@ _SLOT_VARIABLES = frozenset({b"TMPDIR", b"POLARS_MAX_THREADS"})
 
 
 class ImportTracker:
-    """Finds the installed modules that this process imports, and the variables that it changes, from now on."""
+    """Finds the installed modules that a process imports, and the variables that it changes. Children inherit it."""
 
     def __init__(self) -> None:
-        self._modules = set(sys.modules)
+        self.reset()
+
+    def reset(self) -> None:
+        """Ignore all that has happened so far."""
+        self._module_count = len(sys.modules)
         self._variables = dict(os.environb)
 
-    def libraries(self) -> ipc.Libraries:
-        """Return the modules that are new since the last call, and all changed variables."""
-        files = {name: _file_of(name) for name in list(sys.modules) if name not in self._modules}
-        self._modules.update(files)
-        changed = {name for name, _ in os.environb.items() ^ self._variables.items()} - _SLOT_VARIABLES
-        variables = {name: os.environb.get(name) for name in changed}
-        return ipc.Libraries({name: file for name, file in files.items() if file}, variables)
+    def take(self) -> ipc.Libraries | None:
+        """Return the modules that are new since the last call, with all changed variables, or None."""
+        new_count = len(sys.modules) - self._module_count
+        self._module_count = len(sys.modules)
 
-    def libraries_if_grown(self) -> ipc.Libraries | None:
-        return None if len(sys.modules) == len(self._modules) else self.libraries()
+        # Touching the names of the older modules would copy their pages into a forked process.
+        names = list(islice(reversed(sys.modules), max(0, new_count)))
+        files = {name: file for name in reversed(names) if (file := _file_of(name))}
+        if not files:
+            return None
+
+        changed = {name for name, _ in os.environb.items() ^ self._variables.items()} - _SLOT_VARIABLES
+        return ipc.Libraries(files, {name: os.environb.get(name) for name in changed})
+
+
+import_tracker = ImportTracker()
 
 
 def import_libraries(libraries: ipc.Libraries, worker_directory: str) -> set[str]:
@@ -58,6 +70,8 @@ def import_libraries(libraries: ipc.Libraries, worker_directory: str) -> set[str
             if _file_of(name) != file:
                 return {package_of(name)}
     observer.end_import()
+    import_tracker.reset()
+    installed_distributions()  # Fills a cache for the jobs.
 
     # If the libraries have not made these changes, then the job's code has, and the libraries may depend on them.
     has_same_variables = all(os.environb.get(name) == value for name, value in libraries.variables.items())

@@ -62,7 +62,7 @@ from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
-from jobrunner.worker.process.libraries import ImportTracker
+from jobrunner.worker.process.libraries import import_tracker
 from jobrunner.worker.process.processes import keep_freed_memory, return_freed_memory
 from jobrunner.worker.process.thread_pools import limit_polars_threads, resize_thread_pools
 from jobrunner.worker.resources import (
@@ -107,7 +107,6 @@ class SlotProcess:
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
         self._last_passed_check: tuple[str, int] | None = None  # The job and path mask of the last access check.
         self._last_check_at = 0.0
-        self._imports = ImportTracker()
 
     def serve(self) -> None:
         """Run attempts until the agent ends the slot, as it does if one fails or may leave state behind."""
@@ -124,7 +123,7 @@ class SlotProcess:
                 ended = msgspec.structs.replace(ended, report=report)
             flush_stdio()
             # A library may depend on the variables that a task with its own resources gets.
-            libraries = None if run.gpus or self._threads > 1 else self._imports.libraries_if_grown()
+            libraries = None if run.gpus or self._threads > 1 else import_tracker.take()
             self._agent.send(msgspec.structs.replace(ended, needs_closing=self._needs_closing, libraries=libraries))
             is_last = isinstance(ended.report, AttemptFailure) or ended.needs_new_process
             if is_last and not self._needs_closing:
