@@ -83,18 +83,24 @@ class InputWaits:
         return ipc.InputLocated(outputs)
 
     async def run(self) -> None:
-        """Poll whenever an attempt waits or stalls, with a backoff that is reset after an idle second."""
+        """Poll whenever an attempt waits or stalls. The backoff is reset after an idle second, and for a new stage."""
         loop = asyncio.get_running_loop()
+        polled_stages = set[tuple[JobId, StageName]]()
         while True:
             idle_since = loop.time()
             await self._has_waits.wait()
             if loop.time() - idle_since > _BACKOFF.max_s:
                 self._poll_count = 0
+                polled_stages.clear()
             await asyncio.sleep(_BACKOFF.pause_s(self._poll_count))
             self._poll_count += 1
 
             stages = {(wait.attempt.job, wait.request.stage) for wait in self._pending_waits()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
+            # Otherwise each stage of a long chain that is recomputed would take the longest pause.
+            if not stages <= polled_stages:
+                self._poll_count = 0
+                polled_stages |= stages
             # Clear before the first await, so that an attempt that stalls during a poll is served in the next round.
             self._stalled.clear()
             for job, stage in stages:
