@@ -87,9 +87,7 @@ class LocalTasks(ABC):
         with locked_temporary_directory() as directory:
             yield LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
 
-    def _run_stages(
-        self, run: Callable[..., MapResult | OutputResult], tasks_of: Callable[[StageName], int], plan: JobPlan
-    ) -> None:
+    def _run_stages(self, run: Callable[..., MapResult | OutputResult], attempts: LocalAttempts, plan: JobPlan) -> None:
         """Run the stages in order. As on a cluster, a task runs again if a later task widens the output schema."""
         schemas = dict[str, str]()
 
@@ -102,13 +100,16 @@ class LocalTasks(ABC):
                 schemas.update({file.output: file.schema for file in result.files if file.schema})
             return result
 
+        last_reads = _last_reads(plan)
         for stage in plan.stages:
-            self.tasks[stage.name] = tasks_of(stage.name)
+            self.tasks[stage.name] = attempts.tasks_of(stage.name)
             for partition in range(self.tasks[stage.name]):
                 result = run_and_record(AttemptId(plan.job, stage.name, partition, 0))
                 self.tally.add(result)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
+            for source in last_reads[stage.name]:
+                attempts.delete_output(source)
 
             # A task may report a provisional error, which fails the job only once no other task can dismiss it.
             if failure := self.tally.confirmed_error(self._submit.stages, self.done):
@@ -148,7 +149,7 @@ class LocalExecution(LocalTasks):
         # The classes of an earlier job would change how rows are pickled.
         register_classes(())
         with self._attempts(plan) as attempts, new_slot():
-            self._run_stages(attempts.run, attempts.tasks_of, plan)
+            self._run_stages(attempts.run, attempts, plan)
 
 
 class LocalJob(LocalTasks):
@@ -168,7 +169,7 @@ class LocalJob(LocalTasks):
             if self._job.keeps_processes:
                 # The job allows its functions to keep state between tasks.
                 with self._isolation.process(), new_slot():
-                    self._run_stages(attempts.run, attempts.tasks_of, plan)
+                    self._run_stages(attempts.run, attempts, plan)
             else:
                 self._run_isolated(attempts, plan)
 
@@ -190,7 +191,7 @@ class LocalJob(LocalTasks):
                 return attempts.run(attempt, schemas=schemas)
 
         with new_slot():
-            self._run_stages(run_attempt, attempts.tasks_of, plan)
+            self._run_stages(run_attempt, attempts, plan)
 
         # If the next check fails, no single task can be blamed.
         self.attempt = None
@@ -199,6 +200,17 @@ class LocalJob(LocalTasks):
 
 def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
     return {stage.name: [edge.source for edge in stage.edges] for stage in plan.stages}
+
+
+def _last_reads(plan: JobPlan) -> dict[StageName, list[StageName]]:
+    """Return, for each stage, the stages whose output no task reads after it."""
+    # A task of a final stage may run again at the very end, with a wider schema.
+    needed = {edge.source for stage in plan.stages if stage.final for edge in stage.edges}
+    last_reads = {}
+    for stage in reversed(plan.stages):
+        last_reads[stage.name] = [edge.source for edge in stage.edges if edge.source not in needed]
+        needed.update(last_reads[stage.name])
+    return last_reads
 
 
 @planning_lock()

@@ -21,6 +21,7 @@ from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, MapResult, OutputResult, Start
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.time_limit import check_time_limit
 
 _DIRECTORY_ID = "replay"  # Placeholder for a worker's directory id.
@@ -128,6 +129,10 @@ class LocalAttempts:
         if isinstance(done, MapResult):
             self._map_results[attempt] = done
         return done
+
+    def delete_output(self, name: StageName) -> None:
+        """Delete the block files of a stage. No task may read them afterwards."""
+        remove_tree(str(self.work_directory / "blocks" / self._job / name))
 
     def tasks_of(self, name: StageName) -> int:
         """Return the number of tasks of a stage. If that depends on the size of its input, run the upstream tasks."""

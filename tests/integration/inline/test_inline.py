@@ -10,8 +10,11 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Identity, Input, Job, NonRetryableError, SpecError, Step, TaskError, TotalOrder, task
+from jobrunner.engine.runtime.replay import LocalAttempts
+from jobrunner.support.ids import StageName
 from jobrunner.testing import run_inline
 from tests.support.jobs.generated_jobs import Case
+from tests.support.jobs.long_jobs import check_shuffled, shuffles
 
 
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 80), marks=pytest.mark.extended)])
@@ -114,3 +117,18 @@ def test_failure_of_an_inline_run_masks_secret_parameters() -> None:
     with pytest.raises(jr.TaskError, match=r"\*\*\* was rejected") as caught:
         jr.from_items([1]).map(connect).collect(params={"db_password": "hunter2Zq9xW7"}, inline=True)
     assert "hunter2" not in repr((str(caught.value), caught.value.fields))
+
+
+def test_output_is_deleted_once_its_last_reader_has_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    stored_stages = []
+    delete_output = LocalAttempts.delete_output
+
+    def count_and_delete(attempts: LocalAttempts, name: StageName) -> None:
+        stored_stages.append(len(list(attempts.work_directory.glob("blocks/*/*"))))
+        delete_output(attempts, name)
+
+    monkeypatch.setattr(LocalAttempts, "delete_output", count_and_delete)
+    shuffles(rounds=6, rows=10).run(output=tmp_path / "out", params={"gate": str(tmp_path)}, inline=True)
+
+    check_shuffled(tmp_path / "out", rounds=6, rows=10)
+    assert len(stored_stages) > 6 and max(stored_stages) <= 4
