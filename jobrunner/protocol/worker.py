@@ -64,6 +64,7 @@ class WorkerHeartbeat(Message, frozen=True):
     sequence: int
     held: list[HeldAttempt]
     load: WorkerLoad | None = None  # Only in some heartbeats.
+    lacking_bytes: Natural = 0  # If its disk is running low, how much map output the worker would like to delete.
 
 
 class WorkerHeartbeatAck(Message, frozen=True):
@@ -160,6 +161,7 @@ class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     denials: tuple[Denial, ...] = ()
     traffic: StoreTraffic | None = None
     is_crash: bool = False  # Its process crashed or exited, or its functions could not run in child processes.
+    free_bytes: Natural | None = None  # If it has filled the worker's disk, the space that is free without its files.
 
 
 Ended = MapResult | OutputResult | CommitTaskResult | AttemptFailure
@@ -174,7 +176,7 @@ class Report(Message, frozen=True):
 
 
 class Verdict(StrEnum):
-    ACCEPTED = "accepted"  # Recorded. Keep the block file until Forget arrives.
+    ACCEPTED = "accepted"  # Recorded. Keep the block file until Discard or Forget arrives.
     WON = "won"  # This attempt is the winner of its partition.
     LOST = "lost"  # Another attempt won. Delete this attempt's files.
     GONE = "gone"  # The job has ended or does not know the attempt. Delete this attempt's files.
@@ -414,13 +416,20 @@ class Forget(Value, tag=True, frozen=True, omit_defaults=True):
     is_resumable: bool = False  # The job did not commit, so keep its finished tasks' output for `resume`.
 
 
+class Discard(Value, tag=True, frozen=True):
+    """Delete the block file of a finished attempt, which no unfinished task reads, and its link for `resume`."""
+
+    attempt: AttemptId
+    token: Token
+
+
 class Resize(Value, tag=True, frozen=True):
     """Set the number of slots of an elastic worker."""
 
     slots: int
 
 
-Instruction = Start | Stop | Reclaim | Forget | Resize
+Instruction = Start | Stop | Reclaim | Discard | Forget | Resize
 
 
 class Instruct(Message, frozen=True):

@@ -18,6 +18,7 @@ import fcntl
 import json
 import logging
 import os
+import shutil
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -35,6 +36,7 @@ from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
 from jobrunner.support.encoding import big_integers
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import HASH, AttemptId, DirectoryId, Hash, JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
@@ -49,6 +51,13 @@ _UNLINK_BYTES_MAX = 16 << 20
 
 # Each has one subdirectory per job.
 _JOB_FOLDERS = ("responses", "scratch", "blocks")
+
+# A disk is running low if its free space is below a reserve: a quarter of its size, up to this limit.
+_RESERVE_DIVISOR = 4
+_RESERVE_BYTES_MAX = 8 << 30
+
+# A shortage is rounded up to this fraction of the reserve, since each increase causes a heartbeat and a log entry.
+_STEPS_PER_RESERVE = 8
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -194,6 +203,23 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
                 committer(plan).discard_attempt(plan.output_partition(attempt), attempt.attempt, start.token)
 
 
+def delete_files(paths: Iterable[str]) -> None:
+    """Delete these files, ignoring errors."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+
+
+def lacking_bytes(directory: Directory) -> int:
+    """Return how much to delete so that the directory's disk is not running low. Raises OSError."""
+    disk = shutil.disk_usage(directory.path)
+    reserve = min(disk.total // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
+    if disk.free >= reserve:
+        return 0
+    step = divide_up(reserve, _STEPS_PER_RESERVE)
+    return step * divide_up(reserve - disk.free, step)
+
+
 def jobs_with_files(directory: Directory) -> set[JobId]:
     """Return the jobs that have files in this directory. Raises OSError."""
     return {JobId(name) for folder in _JOB_FOLDERS for name in os.listdir(directory.below(folder))}
@@ -302,6 +328,10 @@ class Janitor:
     def delete(self, paths: Iterable[str]) -> None:
         """Schedule these files or directories for deletion."""
         self._paths += paths
+        self.wake()
+
+    def wake(self) -> None:
+        """Schedule a round at once, which also deletes finished work and logs if the disk is nearly full."""
         self._due.set()
 
     def job_ended(self, lineage: str, *, is_resumable: bool) -> None:

@@ -77,6 +77,7 @@ def play_restores(seed: int) -> ControlWorld:
         worker_stops=3,
         worker_pauses=2,
         wipes=0.5,
+        low_disks=1,
         kills=1,
         failures=0.1,
         corruption=0.05,

@@ -26,7 +26,7 @@ from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePla
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.engine.planner.task_goals import small_task_count
-from jobrunner.engine.planner.workloads import shuffles_before_expensive_calls, workloads_of
+from jobrunner.engine.planner.workloads import is_expensive_stage, shuffles_before_expensive_calls, workloads_of
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.stage_graph import check_graph
@@ -394,6 +394,7 @@ class _StagePlanner:
             edges=tuple(edges),
             output=stage.output or MAIN_OUTPUT,
             resources=stage_request(stage.resources, self._resources),
+            is_expensive=is_expensive_stage(self._graph, stage),
             shuffle=self._shuffle_of(stage),
             side_partitions=self._side_partitions(stage),
             regroup_bytes=self._settings.output.regroup_bytes if is_regrouped else 0,

@@ -87,6 +87,12 @@ def shuffles_before_expensive_calls(graph: JobGraph) -> set[str]:
     }
 
 
+def is_expensive_stage(graph: JobGraph, stage: Stage) -> bool:
+    """Return whether a stage calls an expensive function, or one that needs a GPU."""
+    functions: list[object] = [source.map for source in stage.sources] or [stage.function]
+    return any(_has_expensive_calls(graph, stage, function) for function in functions)
+
+
 def _reduces_without_combiner(functions: StageFunctions) -> bool:
     if functions.reduce is None or is_fold(functions.reduce):
         return False
@@ -116,8 +122,12 @@ def _needs_small_tasks(graph: JobGraph, stage: Stage, function: object) -> bool:
 
     If `limit()` follows, extra tasks are not cheap, because each computes as many records as the limit allows.
     """
+    return not traits_of(function).stops_early and _has_expensive_calls(graph, stage, function)
+
+
+def _has_expensive_calls(graph: JobGraph, stage: Stage, function: object) -> bool:
     traits = traits_of(function)
-    if traits.stops_early or not user_functions(function):
+    if not user_functions(function):
         return False
     if traits.has_expensive_calls or _is_expensive(function):
         return True

@@ -529,7 +529,8 @@ def keep_splits(
     for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):
         attempt = task.record.report.attempt
         stage = next((stage for stage in earlier.stages if stage.name == attempt.stage and stage.reads_splits), None)
-        if stage is None or not task.is_complete:
+        # Keep the split even if the task's output was deleted, so that the tasks that have read it can be reused.
+        if stage is None:
             continue
 
         source = _source_of(earlier, stage, attempt.partition)

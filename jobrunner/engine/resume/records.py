@@ -103,6 +103,11 @@ def digest(*values: object) -> str:
     return hashlib.sha256(_encode_sorted(values)).hexdigest()[:24]
 
 
+def stored_name(run: str, token: int, *, number: int) -> str:
+    """Return the name of an attempt's file in a store. Its block file, if any, has the number 0."""
+    return f"{run}.{token}.{number}"
+
+
 def parameter(name: str) -> str:
     """Return a parameter's key in `RunRecord.values`."""
     return f"parameter {name!r}"

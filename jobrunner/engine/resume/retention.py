@@ -67,8 +67,27 @@ def is_disk_nearly_full(path: str) -> bool:
     proportional_reserve = disk.f_blocks * disk.f_frsize // _RESERVE_DIVISOR
     reserve = min(max(proportional_reserve, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
     lacks_bytes = disk.f_bavail * disk.f_frsize < reserve
-    lacks_inodes = disk.f_favail < disk.f_files // _RESERVE_DIVISOR
-    return lacks_bytes or lacks_inodes
+    return lacks_bytes or _lacks_inodes(disk)
+
+
+def room_on_filled_disk(error: BaseException, directory: str) -> int | None:
+    """If an error shows that the disk of `directory` was full, return the bytes that are known to fit now."""
+    cause = error if isinstance(error, OSError) else error.__cause__
+    if not isinstance(cause, OSError) or cause.errno not in (errno.ENOSPC, errno.EDQUOT):
+        return None
+
+    # The error may have no path.
+    with contextlib.suppress(OSError, TypeError, StopIteration):
+        parent = next(filter(Path.exists, Path(cause.filename).parents))
+        if parent.stat().st_dev == os.stat(directory).st_dev:
+            disk = os.statvfs(directory)
+            has_other_limit = cause.errno == errno.EDQUOT or _lacks_inodes(disk)
+            return 0 if has_other_limit else disk.f_bavail * disk.f_frsize
+    return None
+
+
+def _lacks_inodes(disk: os.statvfs_result) -> bool:
+    return disk.f_favail < disk.f_files // _RESERVE_DIVISOR
 
 
 def prune(root: str, limits: ResumeSection) -> None:

@@ -79,8 +79,10 @@ def run_or_reuse(
     try:
         return attempt.finish(compute)
     except (OSError, StorageFailed) as error:
+        # If the attempt has filled its disk, delete finished work at once, so that the retry has more space.
         for root in run.finished:
-            _free_disk(root, error)
+            if retention.room_on_filled_disk(error, root) is not None:
+                retention.prune(root, ResumeSection(bytes_max=1))
         raise
     except Exception as error:
         if getattr(original_error(error), "has_too_many_bad_records", False):
@@ -88,17 +90,6 @@ def run_or_reuse(
         raise
     finally:
         attempt.close()
-
-
-def _free_disk(root: str, error: BaseException) -> None:
-    """Delete finished work at once if an attempt has filled its disk, so that the retry has more space."""
-    cause = error if isinstance(error, OSError) else error.__cause__
-    if isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
-        # If the error has no path, leave pruning to the agent.
-        with contextlib.suppress(OSError, TypeError):
-            path = Path(cause.filename)
-            if next(filter(Path.exists, path.parents)).stat().st_dev == os.stat(root).st_dev:
-                retention.prune(root, ResumeSection(bytes_max=1))
 
 
 class _RecordedAttempt(OutputObserver):
@@ -364,7 +355,7 @@ class _RecordedAttempt(OutputObserver):
         paths = [self._path_of(writer) for _, writer in self._writers]
         if has_block:
             paths.insert(0, self._run.block_file)
-        names = [f"{resume.run}.{result.token}.{number}" for number in range(len(paths))]
+        names = [records.stored_name(resume.run, result.token, number=number) for number in range(len(paths))]
 
         # These notes describe the attempt, not its result.
         notes = replace(result.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)

@@ -1,7 +1,7 @@
 """Rules that rerun tasks whose output was lost and decide whether downstream tasks can continue.
 
-Map output is stored on one worker's disk until all partitions that depend on it are sealed (have a winning attempt).
-`accept_output` decides what happens when a task produces output:
+Map output is stored on one worker's disk. It is lost with that worker, or deleted to free space (see disk_space.py).
+`accept_output` decides what happens when a task produces output. A partition is sealed once it has a winning attempt:
 
     new output               sealed partitions depend on it    result
     -----------------------  --------------------------------  ---------------------------------------------------------
@@ -426,7 +426,7 @@ def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: 
 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partitions: Sequence[int]) -> None:
-    """Recompute any input of reopened tasks that was lost while no task needed it, and the lost input of those."""
+    """Recompute any input of reopened tasks that was lost or deleted while no task needed it, and so on upstream."""
     if job.submit.keeps is WorkRetention.CHECKPOINT:
         # Readers find the input in the checkpoint.
         return
@@ -447,6 +447,6 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partiti
 
 
 def _lost_outputs(state: MasterState, stage: StageRecord) -> set[int]:
-    """Return the finished tasks of a stage whose output is on a lost worker."""
+    """Return the finished tasks of a stage whose output is on a lost worker, or was deleted."""
     lost_workers = stage.outputs.keys() - state.sessions.live.keys()
     return {partition for owner in lost_workers for partition in stage.outputs_at(owner)}

@@ -5,7 +5,9 @@ itself caused are counted, and the job fails when a task reaches `failures_max`.
 worker, see `lost_output.py`.
 """
 
-from jobrunner.master.apply import access, lost_output
+from math import inf
+
+from jobrunner.master.apply import access, disk_space, lost_output
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory
@@ -82,6 +84,11 @@ def fail_attempt(
         return Verdict.ACCEPTED
 
     message = failure.message
+    if failure.free_bytes is not None:
+        if disk_space.free_disk(state, reporter, inf):
+            # The next attempt has more room, so this failure is not counted.
+            return Verdict.ACCEPTED
+        message += f"; {disk_space.describe_shortage(job, reporter, free_bytes=failure.free_bytes)}"
     if failure.cause == EndCause.MEMORY and running.kind not in COMMIT_KINDS:
         # Earlier tasks may have leaked memory into the process, so one more attempt gets a fresh one.
         fresh_after = stage.exhausted.setdefault(partition, Token(state.locks.last_token))

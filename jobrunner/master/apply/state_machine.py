@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobrunner.master.apply import access, accounting, lost_output, transitions
+from jobrunner.master.apply import access, accounting, disk_space, lost_output, transitions
 from jobrunner.master.apply.containment import JobErrorBoundary
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.locks.sessions import WorkerSession
@@ -141,6 +141,10 @@ def _hand_over(state: MasterState, command: commands.HandOver) -> Result:
     if session is not None and state.sessions.is_draining(session):
         lost_output.hand_over(state, session.id)
     return None
+
+
+def _free_disk(state: MasterState, command: commands.FreeDisk) -> Result:
+    return command.session in state.sessions.live and disk_space.free_disk(state, command.session, command.bytes)
 
 
 # --- jobs ------------------------------------------------------------------------------------------------------------
@@ -460,6 +464,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     commands.DrainWorkers: _drain_workers,
     commands.ResizeWorkers: _resize_workers,
     commands.HandOver: _hand_over,
+    commands.FreeDisk: _free_disk,
     commands.BeginClient: _begin_client,
     commands.RunOperation: _run_operation,
     commands.EndClient: _end_client,

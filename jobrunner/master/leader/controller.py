@@ -10,6 +10,7 @@ from itertools import chain, islice
 
 import msgspec
 
+from jobrunner.master.apply.disk_space import cached_outputs
 from jobrunner.master.apply.lost_output import holders_of, movable_outputs
 from jobrunner.master.leader.access_watch import AccessMonitor
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
@@ -144,6 +145,7 @@ class Controller:
         self._access = AccessMonitor(self._capacity, self.health)
 
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
+        self._lacking_bytes: dict[SessionId, int] = {}  # The disk space that workers asked for since the last tick.
         self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The autoscaler's latest request.
         self._scaled_at = now
         self._wanted_slots: dict[SessionId, int] = {}  # The slot counts that the scaler is waiting for.
@@ -160,6 +162,9 @@ class Controller:
         self._stragglers.on_heartbeat(heartbeat.session, heartbeat.held)
         if heartbeat.load is not None:
             self.loads[heartbeat.session] = heartbeat.load
+        # The figure is outdated if the worker has yet to receive an instruction to delete files.
+        if heartbeat.lacking_bytes and all(sent <= worker.received for sent in worker.discarded.values()):
+            self._lacking_bytes[heartbeat.session] = heartbeat.lacking_bytes
         if worker.heartbeats_waited:
             # The worker has attempts that are waiting for a slot.
             self._workers_with_queue[heartbeat.session] = None
@@ -387,6 +392,11 @@ class Controller:
         self._pending_work.update(state)
         for id in self._pending_work.ready_to_commit:
             yield Proposal(f"commit {id}", commands.CommitJob(id))
+
+        for session, lacking_bytes in self._lacking_bytes.items():
+            if any(cached_outputs(state, session)):
+                yield Proposal(f"free disk {session}", commands.FreeDisk(session, lacking_bytes))
+        self._lacking_bytes.clear()
 
         rule = self.placement_rule(state, now)
         if self._may_assign and self._capacity.slots_of:

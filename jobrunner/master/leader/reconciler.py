@@ -1,7 +1,8 @@
 """Reconciliation of a worker's desired attempts with its actual ones.
 
 Any instruction can be lost, so the difference is recomputed each time and correctness never depends on a single
-instruction. `sent`, `stopped` and `forgotten` hold the sequence number of each Start, Stop and Forget that was sent.
+instruction. `sent`, `stopped`, `discarded` and `forgotten` hold the sequence number of each Start, Stop, Discard and
+Forget that was sent.
 
 An attempt that waits for lost map output is stopped only if it cannot lend its slots to the tasks that recompute the
 output. That happens if those tasks need different resources, or if the worker is draining.
@@ -22,6 +23,7 @@ from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.protocol.worker import (
+    Discard,
     EdgeInput,
     Ended,
     Forget,
@@ -62,6 +64,7 @@ class WorkerReconciler(msgspec.Struct):
     waiting: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # The held attempts that wait for input.
     sent: dict[Token, int] = msgspec.field(default_factory=dict)
     stopped: dict[Token, int] = msgspec.field(default_factory=dict)
+    discarded: dict[Token, int] = msgspec.field(default_factory=dict)
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
@@ -98,6 +101,7 @@ class WorkerReconciler(msgspec.Struct):
         if self.unacked_heartbeats >= RESEND_HEARTBEATS:
             _drop_unacknowledged(self.sent, received)
             _drop_unacknowledged(self.stopped, received)
+            _drop_unacknowledged(self.discarded, received)
             _drop_unacknowledged(self.forgotten, received)
             _drop_unacknowledged(self.reclaimed, received)
             _drop_unacknowledged(self.resized, received)
@@ -160,6 +164,9 @@ class WorkerReconciler(msgspec.Struct):
         self.stopped |= dict.fromkeys(obsolete, sequence)
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in obsolete]
 
+        # Free disk space before further attempts start.
+        items += self._next_discards(state, session, sequence, items_max - len(items))
+
         # Only an elastic worker has `capacity.reserved`.
         slots, capacity = state.assigned.shape_of(session)
         if capacity.reserved is not None and slots not in self.resized and len(items) < items_max:
@@ -205,6 +212,15 @@ class WorkerReconciler(msgspec.Struct):
             # An earlier leader may have sent its Start.
             self.sent.setdefault(token, sequence)
         return [Reclaim(token) for token in tokens]
+
+    def _next_discards(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Discard]:
+        discards = state.assigned.discards.get(session, {})
+        for token in [token for token, sent in self.discarded.items() if sent <= self.received]:
+            del self.discarded[token]
+            discards.pop(token, None)
+        tokens = list(islice(filterfalse(self.discarded.__contains__, discards), count_max))
+        self.discarded |= dict.fromkeys(tokens, sequence)
+        return [discards[token] for token in tokens]
 
     def _next_forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
         forgettable = state.assigned.forgettable.get(session, {})  # The jobs whose files this worker may delete.

@@ -187,6 +187,13 @@ class HandOver(Command, frozen=True):
     session: SessionId
 
 
+class FreeDisk(Command, frozen=True):
+    """Delete about this much of a worker's map output, as far as no unfinished task reads it."""
+
+    session: SessionId
+    bytes: int
+
+
 class BeginClient(Command, frozen=True):
     """Start a client session, unless one exists for `key`. The result is the session's id."""
 
@@ -318,6 +325,7 @@ AnyCommand = (
     | DrainWorkers
     | ResizeWorkers
     | HandOver
+    | FreeDisk
     | BeginClient
     | RunOperation
     | EndClient

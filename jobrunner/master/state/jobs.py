@@ -451,10 +451,13 @@ class JobRecord(msgspec.Struct, dict=True):
         """Return whether a stage's tasks may be assigned: its input is complete, or all lost parts are being rerun.
 
         The second case matters in a cluster that loses workers all the time, where the input may never be complete.
+        Deleted output is not awaited in a slot, because it is often recomputed from many stages back.
         """
         incomplete = [parent for parent in self.parents(stage) if not parent.complete]
         if not incomplete:
             return True
+        if any(parent.recomputes_deleted_output for parent in incomplete):
+            return False
         return all(parent.was_complete and not parent.open_count for parent in incomplete) and self.may_lend()
 
     def requests(self) -> frozenset[ResourceRequest]:

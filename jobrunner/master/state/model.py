@@ -25,8 +25,9 @@ from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobSt
 from jobrunner.protocol.locations import SplitLocations, decode_locations
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
+from jobrunner.protocol.worker import Discard
 from jobrunner.support.errors import RequestRefused, UnknownJob
-from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, Token
 
 # --- cluster event log ------------------------------------------------------------------------------------------------
 # Worker and master events: joins, losses with their causes, and leader changes. The log is replicated, so any master
@@ -123,6 +124,7 @@ class EndedTotals(msgspec.Struct, array_like=True):
 
 _Key = TypeVar("_Key", bound=Hashable)
 LARGEST_JOBS_MAX = 3
+_DISCARDS_MAX = 4_000  # For each worker.
 SetupQueue = tuple[str, str, Priority]  # The queue, user and priority shared by jobs awaiting setup.
 
 
@@ -189,6 +191,9 @@ class AssignmentIndex:
         self.load: dict[SessionId, int] = {}  # Slots needed by running and queued attempts.
         # Cleaned-up jobs whose data the worker may still have.
         self.forgettable: dict[SessionId, dict[JobId, None]] = {}
+        # Block files to delete. Only the leader learns which are gone, so a new leader repeats the latest. They are not
+        # in snapshots: a file that is missed is deleted with its job.
+        self.discards: dict[SessionId, dict[Token, Discard]] = {}
         # Sessions whose workers may need new instructions in the controller's next tick, which clears this set.
         self.changed: dict[SessionId, None] = {}
         self.sessions_version = 0  # Incremented whenever a session starts or ends.
@@ -233,6 +238,7 @@ class AssignmentIndex:
         self.milli_gpus.pop(session, None)
         self.queued.pop(session, None)
         self.forgettable.pop(session, None)
+        self.discards.pop(session, None)
         self.changed.pop(session, None)
         self.sessions_version += 1
 
@@ -310,12 +316,22 @@ class AssignmentIndex:
         """Schedule these sessions for reconciliation in the next tick."""
         self.changed |= {session: None for session in sessions if session in self.by_session}
 
+    def discard(self, session: SessionId, block: Discard) -> None:
+        """Schedule the deletion of a block file on a live worker."""
+        discards = self.discards.setdefault(session, {})
+        discards[block.token] = block
+        if len(discards) > _DISCARDS_MAX:
+            del discards[next(iter(discards))]
+        self.changed[session] = None
+
     def job_cleaned_up(self, job: JobId, workers_used: Iterable[SessionId]) -> None:
         """Schedule the deletion of a job's data on these workers."""
         for session in workers_used:
             if session in self.by_session:
                 self.forgettable.setdefault(session, {})[job] = None
                 self.changed[session] = None
+            if discards := self.discards.get(session):
+                self.discards[session] = {token: block for token, block in discards.items() if block.attempt.job != job}
 
     def job_forgotten(self, job: JobId, workers_used: Iterable[SessionId]) -> None:
         for session in workers_used:

@@ -33,6 +33,9 @@ from jobrunner.support.ids import AttemptId, SessionId, Token
 _STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 DIGEST_MASK = (1 << 64) - 1
 
+# The owner of output that was deleted to free disk space. No worker has this session, so the output counts as lost.
+DELETED = SessionId((1 << 63) - 1)
+
 # They need no slot.
 COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP})
 
@@ -40,7 +43,7 @@ COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, Ta
 class TaskState(IntEnum):
     OPEN = 0  # Waiting for a worker.
     RUNNING = 1  # One or two attempts are assigned.
-    DONE = 2  # A live worker has the map output, or the partition has a winner, or the commit task is done.
+    DONE = 2  # The map output was produced, or the partition has a winner, or the commit task is done.
 
 
 _STATES = tuple(TaskState)
@@ -187,6 +190,10 @@ class StageRecord(msgspec.Struct):
     def was_complete(self) -> bool:
         """True if every task has produced output, although some of it may since have been lost."""
         return self.recorded == self.spec.tasks
+
+    @property
+    def recomputes_deleted_output(self) -> bool:
+        return self.was_complete and any(self.owner[partition] == DELETED for partition in self.running)
 
     @property
     def fault_count(self) -> int:
@@ -424,6 +431,14 @@ class StageRecord(msgspec.Struct):
         self.recorded -= 1
         self.done_token[partition] = 0
         self.digest[partition] = 0
+        self.record_change(partition)
+
+    def delete_output(self, partition: int) -> None:
+        """Record that a finished task's output is on no worker any more. The task stays finished."""
+        self._count_output(SessionId(self.owner[partition]), -1)
+        self._count_output(DELETED, 1)
+        self.owner[partition] = DELETED
+        self.index.add(DELETED, partition)
         self.record_change(partition)
 
     def cancel_move(self, partition: int) -> None:

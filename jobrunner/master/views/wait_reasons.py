@@ -270,6 +270,8 @@ def _describe_progress(job: JobRecord, resource: str, workers: Mapping[SessionId
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
         if stage.speculative:
             text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)"
+        if stage.recomputes_deleted_output:
+            text += " to recompute output that was deleted to free disk space"
         text += _describe_lost_input(job, stage, workers)
         if may_start and stage.open_count:
             text += f", {stage.open_count} waiting for {resource}"

@@ -3,7 +3,7 @@
 import msgspec
 
 from jobrunner.protocol.worker import Ended, Start, Verdict
-from jobrunner.support.ids import JobId, Token
+from jobrunner.support.ids import AttemptId, JobId, Token
 
 
 class PrepareAttempt(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ class KillSlot(msgspec.Struct, frozen=True):
 
 
 class KeepResult(msgspec.Struct, frozen=True):
-    """The result was accepted. Its files are kept until ForgetJob."""
+    """The result was accepted. Its files are kept until DeleteBlock or ForgetJob."""
 
     report: Ended
     verdict: Verdict  # The masters' response to the report.
@@ -54,6 +54,13 @@ class DeleteFiles(msgspec.Struct, frozen=True):
     """Delete the files of a discarded attempt."""
 
     start: Start
+
+
+class DeleteBlock(msgspec.Struct, frozen=True):
+    """Delete the block file of an accepted attempt, and its link in the store of finished work."""
+
+    attempt: AttemptId
+    token: Token
 
 
 class ForgetJob(msgspec.Struct, frozen=True):
@@ -76,6 +83,7 @@ Action = (
     | KillSlot
     | KeepResult
     | DeleteFiles
+    | DeleteBlock
     | ForgetJob
     | LogRejection
 )

@@ -22,6 +22,7 @@ from jobrunner.support.ids import Epoch, JobId, SessionId, TaskId, Token
 from jobrunner.worker.core.actions import (
     Action,
     CancelPreparation,
+    DeleteBlock,
     DeleteFiles,
     ForgetJob,
     KeepResult,
@@ -126,6 +127,8 @@ class AttemptTable:
                 actions += self._withdraw(item.token, f"stopped: {item.cause}")
             elif isinstance(item, worker_protocol.Reclaim):
                 actions += self._reclaim(item.token)
+            elif isinstance(item, worker_protocol.Discard):
+                actions.append(DeleteBlock(item.attempt, item.token))
             elif isinstance(item, worker_protocol.Resize):
                 actions += self._resize(item.slots)
             else:

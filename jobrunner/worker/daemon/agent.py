@@ -22,9 +22,10 @@ import msgspec
 
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan
+from jobrunner.engine.resume.records import stored_name
 from jobrunner.engine.resume.retention import FINISHED
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.shuffle.files.blocks import delete_blocks, scan_blocks
+from jobrunner.engine.shuffle.files.blocks import block_file, delete_blocks, scan_blocks
 from jobrunner.protocol.client import GetJob, JobState
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.host import this_host
@@ -62,7 +63,7 @@ from jobrunner.support.errors import (
     UnknownJob,
 )
 from jobrunner.support.failpoints import failpoint
-from jobrunner.support.ids import JobId, Token
+from jobrunner.support.ids import AttemptId, JobId, Token
 from jobrunner.support.system.event_loop import run_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, AttemptTable
@@ -76,9 +77,11 @@ from jobrunner.worker.directory import (
     Janitor,
     blob_file,
     delete_attempt,
+    delete_files,
     delete_leftovers,
     drop_job,
     jobs_with_files,
+    lacking_bytes,
     open_directory,
     split_file,
     write_new_identity,
@@ -224,6 +227,7 @@ class Agent:
         self._spawn(sweep_results(self._masters, config.cluster_id, self._settings))  # Deletes old temporary outputs.
         self._spawn(self._tick())
         self._spawn(self._watch_memory())
+        self._spawn(self._watch_disk())
         self._spawn(self._input_waits.run())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
 
@@ -326,6 +330,21 @@ class Agent:
                 if self._pool.is_installing(job):
                     self._core.delayed(token, "workers to install the job's requirements", seconds=2 * _TICK_S)
             await asyncio.sleep(_TICK_S)
+
+    async def _watch_disk(self) -> None:
+        while True:
+            await asyncio.sleep(_TICK_S)
+            if self._artifacts.jobs():
+                with contextlib.suppress(OSError):
+                    await self._check_disk()
+
+    async def _check_disk(self) -> None:
+        """If the disk is running low, ask the leader to delete cached map output, and then delete finished work."""
+        lacked_bytes = self._session.lacking_bytes
+        self._session.lacking_bytes = await asyncio.to_thread(lacking_bytes, self._directory)
+        if self._session.lacking_bytes > lacked_bytes:
+            self._session.send_heartbeat()
+            self._janitor.wake()
 
     async def _watch_memory(self) -> None:
         while True:
@@ -437,6 +456,8 @@ class Agent:
                     failpoint("map.reported")
             case actions.DeleteFiles(start):
                 self._delete_files(start)
+            case actions.DeleteBlock(attempt, token):
+                self._delete_block(attempt, token)
             case actions.ForgetJob(job, is_resumable):
                 self._forget(job, is_resumable=is_resumable)
             case actions.LogRejection(reason):
@@ -743,6 +764,15 @@ class Agent:
         # publish cannot, because it fails once the directory is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
             self._spawn(self._repeat_clean_up(plan))
+
+    def _delete_block(self, attempt: AttemptId, token: Token) -> None:
+        paths = [block_file(str(self._blocks), attempt, token)]
+        plan = self._artifacts.plan_of(attempt.job)
+        if plan is not None and plan.resume is not None:
+            # The space is freed only once the last hard link is gone.
+            name = stored_name(plan.resume.run, token, number=0)
+            paths += [os.path.join(root, plan.resume.lineage, name) for root in self._finished_work_roots]
+        self._spawn(asyncio.to_thread(delete_files, paths))
 
     async def _repeat_clean_up(self, plan: JobPlan) -> None:
         """Repeat a job's cleanup after its killed slots have exited, since they can write files until then."""

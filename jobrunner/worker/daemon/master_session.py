@@ -119,6 +119,7 @@ class MasterSession:
         self._batch_timer: asyncio.TimerHandle | None = None
         self._pending_loss_reports: deque[tuple[AttemptId, list[AttemptId], worker_protocol.LossKind]] = deque()
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
+        self.lacking_bytes = 0  # The disk space to free. Sent with every heartbeat.
 
     def may_retry(self, since: float) -> bool:
         """Return whether to retry a request that has raised ClusterUnavailable since the monotonic time `since`.
@@ -193,7 +194,12 @@ class MasterSession:
             self._heartbeat_due.clear()
             core = self._core
             heartbeat = worker_protocol.WorkerHeartbeat(
-                session=core.session, epoch=core.epoch, sequence=core.sequence, held=core.held(), load=self.load
+                session=core.session,
+                epoch=core.epoch,
+                sequence=core.sequence,
+                held=core.held(),
+                load=self.load,
+                lacking_bytes=self.lacking_bytes,
             )
             self.load = None
 

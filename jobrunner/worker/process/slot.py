@@ -28,6 +28,7 @@ from jobrunner.engine.functions.slot_state import close_slot_state, consecutive_
 from jobrunner.engine.functions.traits import has_slot_close
 from jobrunner.engine.functions.user_function import set_isolation
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
+from jobrunner.engine.resume.retention import room_on_filled_disk
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.engine.runtime.user_code import (
@@ -388,4 +389,5 @@ def _failure_report(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) 
         record=failure.record,
         is_crash=failure.is_crash,
         ran_ms=ran_ms,
+        free_bytes=room_on_filled_disk(original_error(error), run.directory),
     )

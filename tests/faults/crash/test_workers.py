@@ -3,10 +3,8 @@
 import hashlib
 import os
 import shutil
-import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +24,7 @@ from tests.support.clusters.crash_cluster import (
     check_output,
     cluster_for,
     make_text,
+    small_disk,
 )
 from tests.support.clusters.crash_faults import stopped_slots, wake_slots
 from tests.support.jobs.bad_jobs import Gate, held, large, random_map
@@ -395,23 +394,10 @@ def deep_entries(directory: Path) -> list[str]:
     ]
 
 
-@contextmanager
-def small_disk(disk: Path) -> Iterator[None]:
-    """Provide a 2 MB file system at the directory `disk`."""
-    disk.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=2m,mode=700", "tmpfs", str(disk)]
-    if os.geteuid() or subprocess.run(command, check=False, capture_output=True).returncode:
-        pytest.skip("not permitted to mount a small file system")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "-l", str(disk)], check=True)
-
-
 def test_full_worker_disk_is_retried_elsewhere_or_fails_cleanly(tmp_path: Path) -> None:
     """Attempts fail with a one-line error. The job commits if another worker has space, and otherwise fails cleanly."""
     disk = tmp_path / "cluster" / "worker-1"
-    with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster, small_disk(disk):
+    with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster, small_disk(disk, megabytes=2):
         cluster.start_missing(workers=2)
         text = make_text(tmp_path / "in", files=4, lines=60, slow=0)
         with Client.from_dir(cluster.directory, settings=EACH_FILE_A_MAP) as client:

@@ -43,6 +43,7 @@ class ControlFaults(Faults):
     worker_cuts: float = 0.0  # Partition a worker from all masters, but not from workers, for longer than its lease.
     worker_joins: float = 0.0
     wipes: float = 0.0  # Fraction of worker crashes that wipe the disk; also the rate of master disk loss.
+    low_disks: float = 0.0  # Fraction of workers whose disk runs low as soon as it holds a few block files.
     kills: float = 0.0
     failures: float = 0.0
     corruption: float = 0.0  # Fraction of block reads.
@@ -89,6 +90,7 @@ class ControlFaults(Faults):
             damage=some(1), user_crashes=some(1), user_pauses=some(2), forces=some(1.5), clock_jumps=some(1),
             drift=some(0.04), slow=some(0.25), fickle=some(0.8), worker_cuts=some(0.5), half_open=some(0.6),
             changes=some(6), mass_crashes=some(0.2), fetch_crashes=some(0.1), worker_stops=some(1),
+            low_disks=some(1),
         )  # fmt: skip
 
     def some(self, rng: Random, always: tuple[str, ...] = ()) -> "ControlFaults":
@@ -121,6 +123,7 @@ class Load:
     guarded: float = 0.0  # Fraction of jobs with an external lock.
     graphs: float = 0.0  # Fraction of jobs whose stages are not linear, if the feature level allows them.
     balanced: bool = False  # The jobs are those of `balanced.py`.
+    shapes: tuple[str, ...] = ()  # If set, each job has one of these keys of SHAPES, and several stages.
 
     @classmethod
     def draw(cls, rng: Random) -> "Load":

@@ -11,11 +11,11 @@ from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, Dr
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.master.state.tasks import DELETED, StageRecord, TaskState
 from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import MapOutputs, OutputPlace
-from jobrunner.support.ids import JobId, SessionId, StageName, TaskId
+from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, TaskId, Token
 from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:
@@ -48,6 +48,7 @@ class LossHistory:
         self._needed: set[SessionId] = set()  # Sessions that a job has needed ever since they began to drain.
         self._could_not_lend: set[JobId] = set()
         self._locations: dict[tuple[JobId, StageName, int], dict[int, Location]] = {}  # By version, then by task.
+        self._deleted: set[int] = set()  # The tokens of outputs that the log has deleted.
 
     def before(self, state: MasterState, command: AnyCommand) -> None:
         self._if_lost = {id: _loss_of(state, id) for id in state.assigned.by_session}
@@ -65,6 +66,7 @@ class LossHistory:
             self._mark(state, entry.command)
         self._record_locations(state)
         self._record_needs(state)
+        self._record_deletions(state)
         if isinstance(entry.command, LeaveSession) and _counted_losses(state) > self._counted:
             raise Broken(f"a task is blamed for the announced loss of session {entry.command.session}")
         ended = [loss for id, loss in self._if_lost.items() if id not in state.sessions.live]
@@ -86,10 +88,24 @@ class LossHistory:
             if owner.place is OutputPlace.WORKER and (owner.session, outputs.token[partition]) != location:
                 raise Broken(f"{job}/{stage}/{partition}: stale location in version {outputs.version}")
 
+    def discarded(self, attempt: AttemptId, token: Token) -> None:
+        """Check that a worker deletes only the block files that the log has deleted."""
+        if token not in self._deleted:
+            raise Broken(f"the output of {attempt} is discarded, but the masters count on it")
+        self._world.mark("output deleted")
+
     def drained(self, session: SessionId) -> None:
         """Check the leader's response that a stopping worker may leave."""
         if session in self._needed:
             raise Broken(f"session {session} is told that it has drained, although a job needs it")
+
+    def _record_deletions(self, state: MasterState) -> None:
+        for job in state.active.values():
+            for stage in job.stages.values():
+                for partition in stage.recorded_at(DELETED):
+                    self._deleted.add(stage.done_token[partition])
+                    if partition in stage.running:
+                        self._world.mark("deleted output recomputed")
 
     def _record_locations(self, state: MasterState) -> None:
         for id, job in state.active.items():

@@ -28,7 +28,7 @@ from jobrunner.master.state import jobs
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
-from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskEvent, TaskState
+from jobrunner.master.state.tasks import DELETED, AssignedAttempt, StageRecord, TaskEvent, TaskState
 from jobrunner.master.views import jobs as job_views
 from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind, SubmitJob
@@ -103,6 +103,16 @@ BALANCED = replace(
     faults=ControlFaults(worker_crashes=1.5, worker_pauses=0.5, wipes=1, slow=0.1, fickle=0.2),
     load=Load(jobs=(5, 5), maps=(4, 6), reduces=(5, 8), empty=0, users=(0, 0), balanced=True),
     play_ms=4_000,
+)
+# Long jobs on disks that run low.
+LOW_DISKS = replace(
+    CHAINS,
+    faults=ControlFaults(
+        worker_crashes=1.5, worker_stops=1, wipes=0.7, low_disks=1, failures=0.02, loss=0.02, fickle=0.3
+    ),
+    load=Load(jobs=(3, 3), maps=(3,), reduces=(3,), users=(0, 0), shapes=("long_chain", "stacked_diamonds")),
+    play_ms=3_000,
+    swarm=False,
 )
 # More concurrent jobs than the workers have capacity for.
 MORNING = Profile(
@@ -356,6 +366,12 @@ def lost_upstream_output_not_recomputed(patch: Patch) -> None:
     patch.setattr(lost_output, "rerun_inputs", lambda state, job, table, partitions: None)
 
 
+def deleted_output_is_not_recomputed(patch: Patch) -> None:
+    """Only the output of lost workers is recomputed when it is needed again."""
+    right = lost_output._lost_outputs
+    patch.setattr(lost_output, "_lost_outputs", lambda state, stage: right(state, stage) - {*stage.outputs_at(DELETED)})
+
+
 def downstream_keeps_stale_results(patch: Patch) -> None:
     """A rerun map produces different rows, but later steps keep results derived from the old ones."""
     patch.setattr(JobRecord, "dependents", JobRecord.readers)
@@ -588,6 +604,7 @@ MUTANTS = {
         Mutant(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
         Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=9),
         Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS, first=5),
+        Mutant(deleted_output_is_not_recomputed, "which are gone", LOW_DISKS),
         Mutant(downstream_keeps_stale_results, "from stale output", CHAINS, first=5),
         Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=0),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS, first=9),

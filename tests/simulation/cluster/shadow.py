@@ -98,7 +98,8 @@ def _index_contents(state: MasterState) -> dict[str, object]:
 
     return {
         **vars(assigned),
-        # These two only tell the leader what to look at.
+        # These only tell the leader what to look at, or what to send.
+        "discards": None,
         "changed": None,
         "sessions_version": None,
         "slots": (assigned.slots.queues, assigned.slots.users, assigned.slots.jobs),

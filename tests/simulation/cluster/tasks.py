@@ -168,7 +168,10 @@ class Run:
     def _raise(self, cause: EndCause) -> None:
         self._charge(cause)
         attempt = self._start.attempt
-        self._ended(AttemptFailure(attempt, self._start.token, cause, f"it failed, try {attempt.attempt}"))
+        failure = AttemptFailure(attempt, self._start.token, cause, f"it failed, try {attempt.attempt}")
+        if cause is EndCause.STORAGE and self._world.has_low_disk(self._worker):
+            failure = msgspec.structs.replace(failure, free_bytes=0)
+        self._ended(failure)
 
     def _exit(self, cause: EndCause) -> None:
         self._charge(cause)

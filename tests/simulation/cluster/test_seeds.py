@@ -36,6 +36,8 @@ RARE = (
     "lost map output recomputed",
     "output left for the next step",
     "lost output of a later step recomputed",
+    "output deleted",
+    "deleted output recomputed",
     "reader resumed with its blocks",
     "reader assigned while maps rerun",
     "block read from a checkpoint",

@@ -57,6 +57,9 @@ if TYPE_CHECKING:
 AGENT_TICK_US = 100 * MS
 RETRY_US = 50 * MS
 
+# The size of the block files above which a small disk is running low.
+LOW_DISK_BYTES = 20
+
 
 @dataclass(eq=False)
 class Slot:
@@ -237,6 +240,9 @@ class SimWorker(Actor):
         if number != self._beats:
             return
         beat = WorkerHeartbeat(self.core.session, self.core.epoch, self.core.sequence, self.core.held())
+        if self.world.has_low_disk(self):
+            used_bytes = sum(block.bytes for block in self.blocks.values())
+            beat = msgspec.structs.replace(beat, lacking_bytes=max(0, used_bytes - LOW_DISK_BYTES))
         beat_us = self.world.cluster_settings.session.heartbeat_ms * MS
 
         def answered(answer: msgspec.Struct) -> None:
@@ -400,6 +406,9 @@ class SimWorker(Actor):
                 self.later(self.world.rng.randint(100, 5 * MS), lambda: self.slot_exits(number, EndCause.SIGNAL))
             case todo.DeleteFiles(start):
                 self._delete(start)
+            case todo.DeleteBlock(attempt, token):
+                self.world.control.losses.discarded(attempt, token)
+                self.blocks.pop(token, None)
             case todo.ForgetJob(job):
                 self._forget(job)
 

@@ -170,6 +170,10 @@ class ControlWorld(ConsensusWorld):
             return self.rng.randint(500 * MS, 1_200 * MS)
         return self.rng.randint(2 * MS, 60 * MS)
 
+    def has_low_disk(self, worker: SimWorker) -> bool:
+        share = self._control_faults.low_disks
+        return share > 0 and Random(f"disk {self.seed} {worker.directory}").random() < share
+
     def step_us(self) -> int:
         if self.rng.random() < self._control_faults.slow:
             return self.rng.randint(200 * MS, 1_200 * MS)
@@ -251,6 +255,8 @@ class ControlWorld(ConsensusWorld):
             )
         if load.balanced:
             job = dataclasses.replace(job, graph=draw.choice(list(BALANCED_GRAPHS)))
+        if load.shapes:
+            job = dataclasses.replace(job, graph=draw.choice(load.shapes), stage_count=draw.randint(3, 8))
         self._jobs[job.id] = job
         return job
 

@@ -6,10 +6,14 @@ from the masters' logs), and nothing is left next to the output directory.
 
 import collections
 import json
+import os
+import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+import pytest
 
 from jobrunner.commit.reader import verify_output
 from jobrunner.consensus.core.messages import Entry, EntryKind
@@ -66,6 +70,19 @@ def cluster_for(tmp_path: Path, settings: Mapping[str, object] = SETTINGS, **opt
         except BaseException:
             print(cluster.logs())
             raise
+
+
+@contextmanager
+def small_disk(disk: Path, *, megabytes: int) -> Iterator[None]:
+    """Provide a small file system at the directory `disk`."""
+    disk.mkdir()
+    command = ["mount", "-t", "tmpfs", "-o", f"size={megabytes * 1_000_000},mode=700", "tmpfs", str(disk)]
+    if os.geteuid() or subprocess.run(command, check=False, capture_output=True).returncode:
+        pytest.skip("not permitted to mount a small file system")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
 def entries(directory: Path, pattern: str) -> list[Path]:

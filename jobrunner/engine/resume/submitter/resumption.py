@@ -75,7 +75,7 @@ _PLAN_IGNORED = {
 }  # fmt: skip
 _STAGE_IGNORED = {
     "resources", "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
-    "first_part", "balancing", "regroup_writers",
+    "first_part", "balancing", "regroup_writers", "is_expensive",
 }  # fmt: skip
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",

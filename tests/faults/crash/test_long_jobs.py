@@ -1,0 +1,93 @@
+"""A long job needs disk space only for its live data, also after a kill, a drain or a resumption."""
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from jobrunner.client.remote.handle import JobHandle
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import JobStatus
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, cluster_for, small_disk
+from tests.support.jobs.long_jobs import ROW_BYTES, check_shuffled, shuffles
+
+# Each shuffle has 6 MB.
+ROUNDS, ROWS, DISK_MB = 16, 120, 60
+
+
+@contextmanager
+def cluster_on_small_disks(tmp_path: Path, *, workers: int, disk_mb: int) -> Iterator[LocalCluster]:
+    (tmp_path / "gate").mkdir()
+    with ExitStack() as stack:
+        cluster = stack.enter_context(cluster_for(tmp_path, SETTINGS | SHORT_LEASES, masters=1, workers=0, slots=2))
+        for number in range(workers):
+            stack.enter_context(small_disk(cluster.directory / f"worker-{number}", megabytes=disk_mb))
+        cluster.start_missing(workers=workers)
+        yield cluster
+
+
+def submit(cluster: LocalCluster, tmp_path: Path, *, rounds: int, rows: int, resume: bool = False) -> JobHandle:
+    job = shuffles(rounds=rounds, rows=rows)
+    params = {"gate": str(tmp_path / "gate")}
+    return cluster.client.submit(job, output=tmp_path / "out", params=params, mappers=4, reducers=4, resume=resume)
+
+
+def runs_per_task(status: JobStatus) -> set[float]:
+    """Return how often the tasks of each stage have finished on average, except in the last stage."""
+    return {stage.attempts["done"] / stage.tasks for stage in status.stages[:-1]}
+
+
+@pytest.mark.parametrize(
+    ("rounds", "rows", "disk_mb"), [(ROUNDS, ROWS, DISK_MB), pytest.param(40, 400, 250, marks=pytest.mark.extended)]
+)
+def test_chain_of_shuffles_outgrows_its_disk_and_survives_a_late_kill(
+    tmp_path: Path, rounds: int, rows: int, disk_mb: int
+) -> None:
+    with cluster_on_small_disks(tmp_path, workers=1, disk_mb=disk_mb) as cluster:
+        (tmp_path / "gate" / "hold").touch()
+        handle = submit(cluster, tmp_path, rounds=rounds, rows=rows)
+        wait_until((tmp_path / "gate" / "reached").exists, what="the last stage", timeout_s=300)
+        assert runs_per_task(handle.status()) == {1}
+
+        cluster.kill_worker(0)
+        for block in cluster.directory.glob("worker-0/blocks/*/*/*"):
+            block.unlink()
+        (tmp_path / "gate" / "hold").unlink()
+        cluster.start_missing()
+        status = handle.wait(300).status
+
+    check_shuffled(tmp_path / "out", rounds=rounds, rows=rows)
+    assert runs_per_task(status) == {2}
+
+
+@pytest.mark.extended
+def test_drain_recomputes_no_deleted_output_and_failed_job_resumes(tmp_path: Path) -> None:
+    rounds = 2 * ROUNDS
+    with cluster_on_small_disks(tmp_path, workers=2, disk_mb=DISK_MB) as cluster:
+        (tmp_path / "gate" / "fail").touch()
+        handle = submit(cluster, tmp_path, rounds=rounds, rows=ROWS)
+        cluster.wait_for_tasks(handle, 3 * rounds, timeout=300)
+        cluster.client.drain_worker(1)
+        failed = handle.ended(300, cleanup=True)
+        assert failed.error is not None and "told to fail" in failed.error.message
+        assert failed.stages[0].attempts["done"] == 4
+
+        (tmp_path / "gate" / "fail").unlink()
+        resumed = submit(cluster, tmp_path, rounds=rounds, rows=ROWS, resume=True).wait(300).status
+
+    check_shuffled(tmp_path / "out", rounds=rounds, rows=ROWS)
+    assert resumed.stages[0].reused == 0
+
+
+def test_job_that_cannot_fit_says_how_much_it_needs(tmp_path: Path) -> None:
+    rows = 600
+    with cluster_on_small_disks(tmp_path, workers=1, disk_mb=20) as cluster:
+        status = submit(cluster, tmp_path, rounds=2, rows=rows).ended(120)
+
+    assert status.state == JobState.FAILED and status.error is not None
+    needed = re.search(r"No space left on device.* it needs about (\d+) MB", status.error.message)
+    assert needed is not None, status.error.message
+    assert int(needed[1]) == pytest.approx(rows * ROW_BYTES / 1e6, rel=0.1)
