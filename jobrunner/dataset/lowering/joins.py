@@ -145,7 +145,7 @@ class JoinPlanner(OperationPlanner):
         outputs: dict[str, Expression] = {name: Column(copies[name]) for name in needed if name in copies}
         columns = list(outputs)
 
-        keys = []
+        keys = list[str]()
         for expression, data_type in zip(node.uses[position].key.values, common_types, strict=True):
             new_name = _hidden_name(position, f"key_{len(keys)}")
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:

@@ -298,7 +298,8 @@ class Pool:
     async def _import_libraries(self, request: ipc.ImportModules, log: AttemptLog) -> None:
         """Wait until a server has the libraries that earlier jobs with this key have imported, or has refused them."""
         key = request.library_key
-        shared = self._libraries[key] = self._libraries.pop(key, None) or _SharedLibraries()
+        shared = self._libraries.pop(key, _SharedLibraries())
+        self._libraries[key] = shared
         if shared.expiry is not None:
             shared.expiry.cancel()
         shared.expiry = asyncio.get_running_loop().call_later(_LIBRARIES_KEPT_S, self._forget_libraries, key)
