@@ -74,6 +74,7 @@ nav:
       - recipes/sketches.md
       - recipes/sessions.md
       - recipes/near-duplicates.md
+      - recipes/duplicate-customers.md
       - recipes/embeddings.md
       - recipes/training-set.md
       - recipes/flaky-api.md

@@ -180,6 +180,20 @@ def test_near_duplicates_are_dropped(tmp_path: Path) -> None:
     assert sorted(kept) == [documents[0], documents[1], documents[3]]
 
 
+def test_duplicate_customers_are_found_although_the_program_is_killed(tmp_path: Path) -> None:
+    program = block("duplicate-customers.md", "python").replace("examples/", f"{ROOT}/examples/")
+    test_of_convergence = "    if labels.filter"
+    kill = "    if number == 1:\n        import os\n        os.kill(os.getpid(), 9)\n"
+    killed = [sys.executable, "-c", program.replace(test_of_convergence, kill + test_of_convergence)]
+    assert subprocess.run(killed, cwd=tmp_path, check=False).returncode == -signal.SIGKILL
+    finished_rounds = {path: path.stat().st_mtime_ns for path in tmp_path.glob("rounds/*/part-*")}
+
+    subprocess.run([sys.executable, "-c", program.replace('shutil.rmtree("rounds")', "")], cwd=tmp_path, check=True)
+    assert finished_rounds and finished_rounds == {path: path.stat().st_mtime_ns for path in finished_rounds}
+    customers = pyarrow.parquet.read_table(tmp_path / "customers").sort_by("id")
+    assert customers["customer"].to_pylist() == [1, 1, 1, 1, 5, 5, 7]
+
+
 @pytest.mark.extended
 def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
     with flaky_service() as (url, requests):
