@@ -280,6 +280,8 @@ class _Matcher:
 
         self._reads: dict[str, set[str]] = {}  # By stage, the keys of `RunRecord.values` that it or an ancestor read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # By stage, the files that it or an ancestor opened.
+        # By stage, the tasks that have no record or depend on such a task. They may have read every value.
+        self._unrecorded: dict[str, set[int]] = {}
         self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
 
         self._fingerprint = _fingerprint_lookup(run)
@@ -297,6 +299,9 @@ class _Matcher:
             ancestor_reads |= self._reads[edge.source]
             result.opened |= self._opened[edge.source]
         reads = self._reads[stage.name] = set(ancestor_reads)
+        after_unrecorded = self._tasks_after_unrecorded(stage)
+        unrecorded = self._unrecorded[stage.name] = set(after_unrecorded)
+        every_value = set[str]().union(*self._changed_values_by_run.values())
         opened = self._opened[stage.name] = set(result.opened)
 
         follows_unobserved = any(edge.source in self._unobserved for edge in stage.edges)
@@ -311,6 +316,7 @@ class _Matcher:
             else:
                 reason = self._reason_for_new_key(stage, partition)
 
+            assumed_reads = every_value if partition in after_unrecorded else ancestor_reads
             for task in finished_by_key.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
@@ -318,7 +324,7 @@ class _Matcher:
                     reason = task.record.reuse_blocker
                 elif follows_unobserved or len(result.opened) > _OPENED_FILES_MAX:
                     reason = "the files that the tasks before them opened cannot be compared"
-                elif rerun_reason := self._reason_to_rerun(task, partition, ancestor_reads):
+                elif rerun_reason := self._reason_to_rerun(task, partition, assumed_reads):
                     reason = rerun_reason
                 elif (earlier_job := self._job_of_earlier_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
@@ -329,13 +335,18 @@ class _Matcher:
                     result.reusable[partition] = task
                     result.earlier_jobs[partition] = earlier_job
 
-            # Without a record, assume that the task read every value.
             if key not in finished_by_key and key not in coalesced:
-                reads.update(*self._changed_values_by_run.values())
+                unrecorded.add(partition)
             if partition not in result.reusable:
                 result.reasons[reason] += 1
 
         return result
+
+    def _tasks_after_unrecorded(self, stage: StagePlan) -> set[int]:
+        """Return the tasks that depend on one without a record. Over a one-to-one edge, that is only its reader."""
+        if any(self._unrecorded[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE):
+            return set(range(stage.tasks))
+        return set[int]().union(*(self._unrecorded[parent] for parent in stage.one_to_one))
 
     def _coalesced_keys(self, name: str) -> set[str]:
         """Return the keys of planned tasks that were merged into others, in runs that recorded all remaining tasks.
