@@ -106,6 +106,8 @@ class SlotDemand(Message, frozen=True):
     workers: list[WorkerUsage]
     # The relative fair share of the jobs behind each request. It is empty unless several jobs compete.
     weights: list[tuple[ResourceRequest, float]]
+    # Overlapping stages wait for each other, and would have to load their models again if they lost their last slot.
+    standby: tuple[SlotKind, ...] = ()
 
 
 WorkerMessage = (

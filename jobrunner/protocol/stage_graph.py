@@ -4,10 +4,17 @@ A loop may have a thousand stages. The masters ask about the neighbours of each,
 no search recurses.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 from jobrunner.protocol.client import EDGES_MAX, Edge, EdgeKind, StageSpec
-from jobrunner.protocol.values import MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAME_RULE, BalancingRule, TaskKind
+from jobrunner.protocol.values import (
+    MAIN_OUTPUT,
+    OUTPUT_NAME,
+    OUTPUT_NAME_RULE,
+    BalancingRule,
+    ResourceRequest,
+    TaskKind,
+)
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import StageName
 
@@ -52,6 +59,24 @@ class StageGraph:
             return False
         edges = [edge for stage in group.values() for edge in stage.edges]
         return all(edge.source in group for edge in edges if edge.kind == EdgeKind.ONE_TO_ONE)
+
+
+def pipelined_edges(stages: Sequence[StageSpec]) -> Iterator[tuple[StageName, StageName]]:
+    """Yield the producer and the reader of each edge whose stages overlap: a stage's only one-to-one edge."""
+    # The request of the last stage with GPUs in the pipeline that ends at each stage.
+    gpu_requests: dict[StageName, ResourceRequest | None] = {}
+    for stage in stages:
+        own_request = stage.resources if stage.resources.milli_gpus else None
+        gpu_requests[stage.name] = own_request
+        producers = [edge.source for edge in stage.edges if edge.kind == EdgeKind.ONE_TO_ONE]
+        if len(producers) != 1:
+            continue
+
+        # Processes with different requests would take the GPUs from each other, and load their models for every task.
+        earlier_request = gpu_requests[producers[0]]
+        if own_request is None or earlier_request in (None, own_request):
+            gpu_requests[stage.name] = own_request or earlier_request
+            yield producers[0], stage.name
 
 
 def check_graph(stages: Sequence[StageSpec]) -> None:

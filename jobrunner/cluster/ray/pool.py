@@ -220,6 +220,9 @@ class WorkerPool:
         default_kind = SlotKind(ResourceRequest())
         if needed.keys() <= {default_kind}:
             needed |= Counter({default_kind: self.limits.slots_min})
+        # A slot on standby must not hold the CPU that the other stage needs.
+        if not any(self._is_starved(kind, view) for kind, _ in demand.tasks if not kind.avoided):
+            needed |= Counter(demand.standby)
         missing, spare = self._match(needed, view)
 
         claims = [*map(Claim, view.pending), *self._own_claims(missing, dict(demand.weights), now)]
@@ -273,6 +276,14 @@ class WorkerPool:
             for kind, wait in self._waits.items()
             if kind.avoided and (wait.refused_s >= self.limits.retry_wait_s or not self._is_possible(kind, view))
         )
+
+    def _is_starved(self, kind: SlotKind, view: RayView) -> bool:
+        """Return whether there is no slot of this kind, and none is likely unless other slots are released."""
+        if self.workers_for(kind):
+            return False
+        has_room = any(node.has_room_for(self.bundle(kind.request)) for node in view.nodes.values())
+        is_allowed = max(self._slots_allowed(kind.request, view.nodes).values()) > 0
+        return not (has_room and is_allowed) or self.waited_s(kind) > self.limits.lease_s
 
     def _is_possible(self, kind: SlotKind, view: RayView) -> bool:
         """Return whether Ray could ever grant a slot of this kind."""

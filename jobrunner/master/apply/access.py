@@ -23,7 +23,7 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase, commit_task
 from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, DeniedWorker, JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import fits_any, slots_for
-from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, DELETED, StageRecord, TaskState
 from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, JobError
 from jobrunner.protocol.status import ExcludedWorker
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
@@ -165,8 +165,10 @@ def _stages_to_move(job: JobRecord) -> set[StageName]:
     """
     moving = set[StageName]()
     for name, stage in reversed(job.stages.items()):
-        is_unreachable = any(id in stage.outputs for id in job.exclusions.unreachable)
-        if is_unreachable and any(not reader.complete or reader.spec.name in moving for reader in job.readers(name)):
+        if any(id in stage.outputs for id in job.exclusions.unreachable):
+            if any(not reader.complete or reader.spec.name in moving for reader in job.readers(name)):
+                moving.add(name)
+        elif moving and DELETED in stage.outputs and any(reader.spec.name in moving for reader in job.readers(name)):
             moving.add(name)
     return moving
 

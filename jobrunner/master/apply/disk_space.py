@@ -2,8 +2,8 @@
 
     a worker's disk runs low ──► FreeDisk ──► the owner becomes DELETED ──► Discard ──► the worker deletes the file
 
-Such output is only a cache for recovery, and is kept while there is room. Its task stays finished. DELETED is never a
-live session, so lost_output.py recomputes the output if a reader has to run again.
+Such output is only a cache for recovery, and is kept while there is room, except between stages that overlap. Its task
+stays finished. DELETED is never a live session, so lost_output.py recomputes the output if a reader has to run again.
 
 Deleting and recomputing cannot cycle: output that a task needs is never deleted, and deleting reopens no task.
 """
@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import StageRecord
+from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.worker import Discard
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
@@ -58,6 +58,17 @@ def free_disk(state: MasterState, session: SessionId, wanted_bytes: float) -> bo
         delete_output(state, output.job, output.stage, output.partition)
         freed_bytes += output.stage.bytes[output.partition]
     return freed_bytes > 0
+
+
+def delete_input(state: MasterState, job: JobRecord, reader: StageRecord, partition: int) -> None:
+    """Delete what a finished task has read over an exclusive pipelined edge, unless an expensive function made it."""
+    inlet = reader.index.inlet
+    if inlet is None or not inlet.is_exclusive:
+        return
+    producer = job.stages[inlet.producer]
+    is_stored = producer.state_of(partition) == TaskState.DONE and producer.owner[partition] in state.sessions.live
+    if is_stored and producer.bytes[partition] and not producer.spec.is_expensive:
+        delete_output(state, job, producer, partition)
 
 
 def delete_output(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:

@@ -40,7 +40,7 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import ClusterUnavailable
-from jobrunner.support.ids import AttemptId, SessionId, Token
+from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
 
 _WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
 # Once a task has had this many attempts, no worker loss is excused. Otherwise it could be retried forever: it may
@@ -64,13 +64,31 @@ def accept_output(state: MasterState, job: JobRecord, stage: StageRecord, output
         return True
     # A row may now belong to another partition than before. If some readers kept the old output and others read the new
     # output, that row would be lost or counted twice. All readers must restart, but a sealed partition cannot.
-    dependents = job.dependents(stage.spec.name)
-    if any(dependent.done for dependent in dependents if dependent.spec.final):
-        _fail_not_deterministic(state, job, stage, output.attempt)
-        return False
-    for dependent in dependents:
-        _restart_all(state, job, dependent, f"a {stage.spec.kind} produced different output when rerun")
+    dependents = _dependent_tasks(job, stage, partition)
+    for dependent, tasks in dependents:
+        if dependent.spec.final and any(dependent.state_of(task) == TaskState.DONE for task in tasks):
+            _fail_not_deterministic(state, job, stage, output.attempt)
+            return False
+    for dependent, tasks in dependents:
+        _restart(state, job, dependent, tasks, reason=f"a {stage.spec.kind} produced different output when rerun")
     return True
+
+
+def _dependent_tasks(job: JobRecord, stage: StageRecord, partition: int) -> list[tuple[StageRecord, range]]:
+    """Return the tasks with a row that depend on one task: its namesake if all paths are one-to-one, or else all."""
+    dependents = []
+    wholly_dependent = set[StageName]()
+    affected = {stage.spec.name}
+    for dependent in job.dependents(stage.spec.name):
+        edges = [edge for edge in dependent.spec.edges if edge.source in affected]
+        affected.add(dependent.spec.name)
+        tasks = range(len(dependent.state))
+        if all(edge.kind == EdgeKind.ONE_TO_ONE and edge.source not in wholly_dependent for edge in edges):
+            tasks = tasks[partition : partition + 1]
+        else:
+            wholly_dependent.add(dependent.spec.name)
+        dependents.append((dependent, tasks))
+    return dependents
 
 
 def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: StageRecord, attempt: AttemptId) -> None:
@@ -81,14 +99,15 @@ def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: StageReco
     state.fail_job(job, JobError("not_deterministic", message, str(attempt.task), str(attempt)))
 
 
-def _restart_all(state: MasterState, job: JobRecord, stage: StageRecord, reason: str) -> None:
-    """Restart all tasks of a stage, including finished ones."""
+def _restart(state: MasterState, job: JobRecord, stage: StageRecord, tasks: range, *, reason: str) -> None:
+    """Restart these tasks of a stage, including finished ones."""
     for running in stage.attempts():
-        state.drop_attempt(running, EndCause.LOST_INPUT, reason)
-    if not stage.spec.final:
-        for partition in range(len(stage.state)):
+        if running.attempt.partition in tasks:
+            state.drop_attempt(running, EndCause.LOST_INPUT, reason)
+    if tasks and not stage.spec.final:
+        for partition in tasks:
             stage.forget_output(partition)
-        rerun_inputs(state, job, stage, range(len(stage.state)))
+        rerun_inputs(state, job, stage, tasks)
 
 
 # --- lost output -----------------------------------------------------------------------------------------------------
@@ -436,9 +455,7 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partiti
     while pending:
         edge, readers = pending.pop()
         source = job.stages[edge.source]
-        lost = _lost_outputs(state, source)
-        if edge.kind == EdgeKind.ONE_TO_ONE:
-            lost.intersection_update(readers)
+        lost = _lost_outputs(state, source, readers if edge.kind == EdgeKind.ONE_TO_ONE else None)
         if lost:
             # Every master must reopen the tasks in the same order.
             reopened = sorted(lost)
@@ -446,7 +463,9 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partiti
             pending += [(edge, reopened) for edge in reversed(source.spec.edges)]
 
 
-def _lost_outputs(state: MasterState, stage: StageRecord) -> set[int]:
-    """Return the finished tasks of a stage whose output is on a lost worker, or was deleted."""
+def _lost_outputs(state: MasterState, stage: StageRecord, among: Iterable[int] | None) -> set[int]:
+    """Return the finished tasks whose output is on a lost worker, or was deleted. `among` is None for all tasks."""
     lost_workers = stage.outputs.keys() - state.sessions.live.keys()
-    return {partition for owner in lost_workers for partition in stage.outputs_at(owner)}
+    if among is None:
+        return {partition for owner in lost_workers for partition in stage.outputs_at(owner)}
+    return {task for task in among if stage.state_of(task) == TaskState.DONE and stage.owner[task] in lost_workers}

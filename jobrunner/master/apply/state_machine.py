@@ -276,7 +276,7 @@ def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
 
 def _assign(state: MasterState, command: commands.Assign) -> Result:
     started = 0
-    # Cached per job: assigning a task affects no other stage.
+    # Cached per job: assigning a task closes no other stage.
     open_stages: dict[JobId, set[StageName]] = {}
     # The leader has counted even stale placements as load, so make it recount the load of all these workers.
     state.assigned.mark_changed(placement.session for placement in command.placements)
@@ -287,7 +287,8 @@ def _assign(state: MasterState, command: commands.Assign) -> Result:
         job, stage = target
         if placement.job not in open_stages:
             open_stages[placement.job] = {other.spec.name for other in job.open_stages()}
-        if stage.state_of(placement.partition) != TaskState.OPEN or placement.stage not in open_stages[placement.job]:
+        is_copy = placement.partition in stage.moving and stage.state_of(placement.partition) == TaskState.OPEN
+        if not (is_copy or stage.is_ready(placement.partition)) or placement.stage not in open_stages[placement.job]:
             continue
         with JobErrorBoundary(state, placement.job):
             if transitions.assign(state, job, stage, placement):

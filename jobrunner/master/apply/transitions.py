@@ -12,7 +12,7 @@
 Map output has no lasting winner, since it is lost with its worker: see lost_output.py. retries.py handles failures.
 """
 
-from jobrunner.master.apply import access, lost_output, retries
+from jobrunner.master.apply import access, disk_space, lost_output, retries
 from jobrunner.master.apply.accounting import add_to_tally, check_stage_totals, record_run_statistics
 from jobrunner.master.apply.output_schemas import reopen_narrow_parts, widen_schema
 from jobrunner.master.locks.table import SealedOutput
@@ -352,6 +352,7 @@ def _finish(
             state.drop_attempt(running, EndCause.SUPERSEDED, f"attempt {item.attempt.attempt} has finished")
 
     stage.transition(item.attempt.partition, TaskEvent.FINISHED)
+    disk_space.delete_input(state, job, stage, item.attempt.partition)
     stage.memory.pop(item.attempt.partition, None)
     if not stage.has_increased_memory:
         job.enlarged_stages.pop(stage.spec.name, None)

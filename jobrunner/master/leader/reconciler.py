@@ -241,7 +241,9 @@ def _is_resumable(job: JobRecord | None) -> bool:
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     """Return whether a waiting attempt would block the map that it needs, or keep a draining worker from leaving."""
     job, stage = state.records_of(running.attempt)
-    if job.may_lend() and not state.sessions.is_draining(state.sessions.live[running.session]):
+    # The reader of one task has fetched nothing that is worth keeping.
+    may_wait = job.may_lend() and stage.index.inlet is None
+    if may_wait and not state.sessions.is_draining(state.sessions.live[running.session]):
         return False
     return job.input_lost(stage, running.attempt.partition)
 
@@ -270,6 +272,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         isolation=stage.isolated.get(running.attempt.partition, IsolationLevel.NONE),
         needs_fresh_process=running.attempt.partition in stage.exhausted,
         suspects_gpu=bool(running.size.milli_gpus) and may_fail_once,
+        is_pipelined=stage.is_pipelined,
     )
 
 

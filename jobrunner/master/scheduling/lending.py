@@ -160,4 +160,4 @@ def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
     # Waiting readers cannot deadlock the cluster, even if they fill every slot. The earliest stage with lost output has
     # all its input, so its tasks can borrow those slots and finish.
-    return stage.was_complete and job.inputs_complete(stage) and job.may_lend()
+    return stage.was_complete and not job.incomplete_parents(stage) and job.may_lend()

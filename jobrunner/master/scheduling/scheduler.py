@@ -1,6 +1,7 @@
 """The scheduler, which assigns tasks to workers.
 
-- The next free slot goes to the first job in fair-share order (see fair_share.py). Within a job, maps precede reduces.
+- The next free slot goes to the first job in fair-share order (see fair_share.py). Within a job, maps precede reduces,
+  but a stage precedes one that it overlaps.
 - Short attempts may be *prefetched*: queued at a worker that is running short attempts. That stops while a job earlier
   in the order is waiting for a free slot.
 - The largest partitions are reduced first, so that they do not become stragglers.

@@ -1,5 +1,6 @@
 """The replicated state of one job: its stages, worker exclusions, counters, errors and event history."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
@@ -18,7 +19,7 @@ from jobrunner.master.state.job_lifecycle import (
     commit_task_due,
     next_phase,
 )
-from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, PipelinedEdge, StageRecord, TaskState
 from jobrunner.protocol.balancing import PartitionSizes, choose_slices, shares_of, tasks_reading
 from jobrunner.protocol.client import (
     AttemptInfo,
@@ -32,7 +33,7 @@ from jobrunner.protocol.client import (
     add_output_files,
 )
 from jobrunner.protocol.run_report import RunReport
-from jobrunner.protocol.stage_graph import StageGraph
+from jobrunner.protocol.stage_graph import StageGraph, pipelined_edges
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import (
     COUNTS_AS_FAILURE,
@@ -268,6 +269,14 @@ class JobRecord(msgspec.Struct, dict=True):
         if not self.stages:
             self.stages = {spec.name: StageRecord(spec) for spec in self.submit.stages}
 
+        reader_counts = Counter(edge.source for spec in self.submit.stages for edge in spec.edges)
+        for producer_name, reader_name in pipelined_edges(self.submit.stages):
+            producer = self.stages[producer_name]
+            reader = self.stages[reader_name]
+            edge = PipelinedEdge(producer, reader, is_exclusive=reader_counts[producer_name] == 1)
+            reader.index.inlet = edge
+            producer.index.outlets += (edge,)
+
     @cached_property
     def graph(self) -> StageGraph:
         return StageGraph(self.submit.stages)
@@ -444,8 +453,12 @@ class JobRecord(msgspec.Struct, dict=True):
 
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
-    def inputs_complete(self, stage: StageRecord) -> bool:
-        return all(self.stages[edge.source].complete for edge in stage.spec.edges)
+    def incomplete_parents(self, stage: StageRecord) -> list[StageRecord]:
+        """Return the parents that lack some output, except one with which the stage overlaps."""
+        edges = stage.spec.edges
+        if (inlet := stage.index.inlet) is not None:
+            edges = tuple(edge for edge in edges if edge.kind != EdgeKind.ONE_TO_ONE or edge.source != inlet.producer)
+        return [self.stages[edge.source] for edge in edges if not self.stages[edge.source].complete]
 
     def may_start(self, stage: StageRecord) -> bool:
         """Return whether a stage's tasks may be assigned: its input is complete, or all lost parts are being rerun.
@@ -453,7 +466,13 @@ class JobRecord(msgspec.Struct, dict=True):
         The second case matters in a cluster that loses workers all the time, where the input may never be complete.
         Deleted output is not awaited in a slot, because it is often recomputed from many stages back.
         """
-        incomplete = [parent for parent in self.parents(stage) if not parent.complete]
+        # Copies off a draining worker cannot wait for the reader.
+        if stage.is_ahead and not stage.moving:
+            return False
+
+        incomplete = self.incomplete_parents(stage)
+        if stage.index.inlet is not None:
+            return not incomplete and bool(stage.ready_count or stage.moving)
         if not incomplete:
             return True
         if any(parent.recomputes_deleted_output for parent in incomplete):
@@ -473,7 +492,7 @@ class JobRecord(msgspec.Struct, dict=True):
         return not any(self.stages[name].was_complete for name in self.enlarged_stages)
 
     def open_stages(self) -> list[StageRecord]:
-        """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
+        """Return the stages with assignable tasks, in scheduling order. If a commit task is due, return only that."""
         due_kind = commit_task_due(self.phase)
         if due_kind is not None:
             if self.lacks_lock and due_kind in NEEDS_LOCK:
@@ -484,7 +503,11 @@ class JobRecord(msgspec.Struct, dict=True):
             return [stage]
         if self.phase != JobPhase.RUNNING:
             return []
-        return [stage for stage in self.stages.values() if stage.open_count and self.may_start(stage)]
+
+        # Readers go before the stages that they overlap, so that their input is deleted. Otherwise parents go first.
+        stages = [stage for stage in self.stages.values() if stage.open_count and self.may_start(stage)]
+        readers = [stage for stage in reversed(stages) if stage.index.inlet]
+        return readers + [stage for stage in stages if not stage.index.inlet]
 
     def next_tasks(self, stage: StageRecord, count: int) -> list[int]:
         """Return up to `count` tasks to start next, largest partition first where sizes are known."""

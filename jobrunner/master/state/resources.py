@@ -19,7 +19,7 @@ from msgspec.structs import astuple, replace
 
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord
 from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 
 WorkerShape = tuple[int, Capacity]  # The *shape* of a worker: its slot count and total capacity.
@@ -106,11 +106,11 @@ def _stage_request(
 
 
 def count_requests(job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape]) -> Counter[ResourceRequest]:
-    """Count the open tasks of a stage by their resource requests. Copies request nothing."""
+    """Count the ready tasks of a stage by their resource requests. Copies request nothing."""
     counts = Counter[ResourceRequest]()
-    total = stage.open_count - sum(stage.state_of(partition) == TaskState.OPEN for partition in stage.moving)
+    total = stage.ready_count - sum(map(stage.is_ready, stage.moving))
     for partition in stage.memory:
-        if stage.state_of(partition) == TaskState.OPEN and partition not in stage.moving:
+        if stage.awaits_slot(partition):
             resources = task_resource_request(job, stage, partition, shapes)
             counts[plain_request(resources)] += 1
     if ordinary_count := total - counts.total():

@@ -81,6 +81,7 @@ class _StageImage(_Image, frozen=True):
     isolated: dict[int, IsolationLevel]
     largest_requests: dict[int, int]
     exhausted: dict[int, Token]
+    running_max: int
 
 
 class _JobImage(_Image, frozen=True):

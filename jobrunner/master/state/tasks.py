@@ -18,7 +18,7 @@ import struct
 from array import array
 from collections.abc import Container, Iterator, Sequence
 from enum import IntEnum
-from heapq import heappop, heappush
+from heapq import heappop, heappush, nsmallest
 from itertools import islice
 
 import msgspec
@@ -98,12 +98,49 @@ _EMPTY_STATISTICS = array("I", [0]) * RUN_FIELDS
 _U32_MAX = (1 << 32) - 1
 
 
-class OutputIndex:
-    """Indexes of a stage's outputs. They are not in snapshots, so their contents must never affect the state."""
+class PipelinedEdge:
+    """An edge over which two stages overlap: a task of the reader starts once the one task that it reads has finished.
 
-    __slots__ = ("changes", "stored")
+        producer  0 1 2 3 4 5 . . .
+        reader      0   1   2 . . .
+
+    If the edge `is_exclusive`, which means that the producer has no other reader, the producer runs only a bounded
+    distance ahead (see `StageRecord.is_ahead`), and its output is deleted once it has been read.
+    """
+
+    def __init__(self, producer: StageRecord, reader: StageRecord, *, is_exclusive: bool) -> None:
+        self.producer = producer.spec.name
+        self.is_exclusive = is_exclusive
+        self.ready = set[int]()  # The reader's open tasks whose input has been produced.
+
+        # References to the stages themselves would make a cycle.
+        self._producer_states = producer.state
+        self._reader_states = reader.state
+        for partition in range(len(producer.state)):
+            self.update(partition)
+
+    def update(self, partition: int) -> None:
+        is_produced = _state_in(self._producer_states, partition) == TaskState.DONE
+        if is_produced and _state_in(self._reader_states, partition) == TaskState.OPEN:
+            self.ready.add(partition)
+        else:
+            self.ready.discard(partition)
+
+
+def _state_in(states: bytearray, partition: int) -> TaskState:
+    if partition < len(states):
+        return _STATES[states[partition]]
+    return TaskState.OPEN
+
+
+class OutputIndex:
+    """Indexes of a stage's outputs. They are not in snapshots, so only what a restore rebuilds may affect the state."""
+
+    __slots__ = ("changes", "inlet", "outlets", "stored")
 
     def __init__(self) -> None:
+        self.inlet: PipelinedEdge | None = None
+        self.outlets: tuple[PipelinedEdge, ...] = ()
         # For each worker, the tasks whose output it has stored at some time.
         self.stored: dict[SessionId, array[int]] = {}
         self.changes = array("I")  # The task that changed in each recent version, oldest first.
@@ -148,6 +185,7 @@ class StageRecord(msgspec.Struct):
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0  # Number of attempts assigned.
     speculative_started: int = 0  # Speculative attempts, also included in `started`.
+    running_max: int = 0  # The most tasks that have been running at once.
     done: int = 0  # Number of finished tasks.
     digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
@@ -174,6 +212,24 @@ class StageRecord(msgspec.Struct):
     @property
     def open_count(self) -> int:
         return self.spec.tasks - self.done - len(self.running)
+
+    @property
+    def ready_count(self) -> int:
+        """The number of open tasks, without those that wait for a task of an overlapping stage."""
+        inlet = self.index.inlet
+        return self.open_count if inlet is None else len(inlet.ready)
+
+    @property
+    def is_pipelined(self) -> bool:
+        return bool(self.index.inlet or self.index.outlets)
+
+    @property
+    def is_ahead(self) -> bool:
+        """True if the stage pauses until its only reader has caught up.
+
+        One round of outputs may wait, so that the reader has work while the next round is produced.
+        """
+        return any(edge.is_exclusive and len(edge.ready) >= max(1, self.running_max) for edge in self.index.outlets)
 
     @property
     def partitions(self) -> int:
@@ -203,9 +259,15 @@ class StageRecord(msgspec.Struct):
         """Return whether a task runs the user's functions, unlike a commit task or a copy of finished output."""
         return self.spec.kind not in COMMIT_KINDS and partition not in self.moving
 
+    def is_ready(self, partition: int) -> bool:
+        """Return whether a task is open, and does not wait for a task of an overlapping stage."""
+        if self.index.inlet is not None:
+            return partition in self.index.inlet.ready
+        return self.state_of(partition) == TaskState.OPEN
+
     def awaits_slot(self, partition: int) -> bool:
-        """Return whether a map or reduce task is open, and has more to do than to copy its output."""
-        return self.state_of(partition) == TaskState.OPEN and partition not in self.moving
+        """Return whether a map or reduce task is ready, and has more to do than to copy its output."""
+        return self.is_ready(partition) and partition not in self.moving
 
     @property
     def learned_memory_bytes(self) -> int:
@@ -220,9 +282,7 @@ class StageRecord(msgspec.Struct):
         return bool(self.memory or self.learned_memory_bytes)
 
     def state_of(self, partition: int) -> TaskState:
-        if partition < len(self.state):
-            return _STATES[self.state[partition]]
-        return TaskState.OPEN
+        return _state_in(self.state, partition)
 
     def attempts(self) -> list[AssignedAttempt]:
         return [*self.running.values(), *self.speculative.values()]
@@ -236,6 +296,9 @@ class StageRecord(msgspec.Struct):
 
     def next_open(self, count: int, excluded: Container[int] = ()) -> list[int]:
         """Return up to `count` tasks that await a slot and are not in `excluded`, reopened tasks first."""
+        if (inlet := self.index.inlet) is not None and len(inlet.ready) < self.open_count:
+            return nsmallest(count, (task for task in inlet.ready if task not in self.moving and task not in excluded))
+
         reopened: list[int] = []
         for partition in _ascending(self.reopened):
             if len(reopened) >= count:
@@ -262,6 +325,11 @@ class StageRecord(msgspec.Struct):
             heappush(self.reopened, partition)
         while self.reopened and self.state[self.reopened[0]] != TaskState.OPEN:
             heappop(self.reopened)
+
+        if self.index.inlet is not None:
+            self.index.inlet.update(partition)
+        for edge in self.index.outlets:
+            edge.update(partition)
 
     def _add_rows(self, partition: int) -> None:
         columns = (
@@ -301,6 +369,7 @@ class StageRecord(msgspec.Struct):
         else:
             self.transition(partition, TaskEvent.ASSIGNED)
             self.running[partition] = assigned
+            self.running_max = max(self.running_max, len(self.running))
         self.started += 1
         return assigned
 

@@ -1,7 +1,7 @@
 """Input for the scaler of an elastic cluster: the slots that jobs could use, and the workers that they need."""
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.scheduling.fair_share import job_weights
@@ -44,7 +44,9 @@ def slot_demand(state: MasterState, leader: Controller, *, now: float, now_ms: i
 
     # A kind that avoids no place also counts the running tasks, so it is never left out in favor of another.
     listed = sorted(tasks.items(), key=lambda item: bool(item[0].avoided))[:_KINDS_MAX]
-    return SlotDemand(listed, _worker_usages(state, leader, now_ms), list(weights.items()))
+    standby = dict.fromkeys(kind for job in state.active.values() for kind in _standby_kinds(job, rule))
+    usages = _worker_usages(state, leader, now_ms)
+    return SlotDemand(listed, usages, list(weights.items()), standby=tuple(standby)[:_KINDS_MAX])
 
 
 def with_shortage(
@@ -98,6 +100,18 @@ def _demand_of(state: MasterState, job: JobRecord, rule: PlacementRule) -> Count
     if (demand and has_output_to_copy) or (not demand and job.open_stages()):
         demand |= Counter([rule.slot_with_access(job, DEFAULT_REQUEST)])
     return demand
+
+
+def _standby_kinds(job: JobRecord, rule: PlacementRule) -> Iterator[SlotKind]:
+    """Yield the kind of slot of each stage that is overlapping another, whether it has a runnable task now or not."""
+    if job.phase is not JobPhase.RUNNING:
+        return
+    for reader in job.stages.values():
+        if reader.index.inlet is None or reader.complete or job.incomplete_parents(reader):
+            continue
+        producer = job.stages[reader.index.inlet.producer]
+        if producer.started and not producer.complete:
+            yield from (rule.slot_with_access(job, stage.spec.resources) for stage in (producer, reader))
 
 
 def _limited(demand: Counter[SlotKind], slots_max: int) -> Counter[SlotKind]:

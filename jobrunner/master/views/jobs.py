@@ -400,9 +400,13 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
         return "done"
     if job.ended:
         return f"never finished: the job is {job.state}"
-    if not job.may_start(stage):
-        maps = next(parent for parent in job.parents(stage) if not parent.complete)
+    if not job.may_start(stage) and (incomplete := job.incomplete_parents(stage)):
+        maps = incomplete[0]
         return f"waiting for all of {maps.spec.name}: {maps.done} of {maps.spec.tasks} are done"
+    if stage.index.inlet is not None and not stage.is_ready(task.partition):
+        return f"waiting for {stage.index.inlet.producer}/{task.partition}"
+    if stage.is_ahead:
+        return f"waiting for {job.readers(task.stage)[0].spec.name} to catch up"
     if stage not in job.open_stages():
         return f"not schedulable: the job is {job.state}"
     if state.sessions.live:

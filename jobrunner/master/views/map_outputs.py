@@ -126,7 +126,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     stage = job.stages.get(request.stage)
     if stage is None:
         raise RequestRefused(f"job {request.job} has no stage {request.stage}", job=request.job)
-    if not stage.was_complete:
+    if not stage.was_complete and not stage.index.outlets:
         # Some task has not produced output yet.
         raise ClusterUnavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
     if stage.version < request.version:
@@ -140,10 +140,12 @@ def _encode(
     state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int] | None, version: int
 ) -> _EncodedLocationTable:
     """Encode the rows of `partitions`, or the whole table if it is None."""
+    # These tasks have no rows yet. The readers of an overlapping stage start before they do.
+    unassigned_count = stage.spec.tasks - len(stage.state)
 
     def selected_rows(column: "array[int]") -> "array[int]":
         if partitions is None:
-            return column
+            return column + array(column.typecode, [0]) * unassigned_count
         return array(column.typecode, [column[partition] for partition in partitions])
 
     # The session of the worker that has each output.
@@ -151,7 +153,7 @@ def _encode(
     if partitions is None:
         numbers = None
         owners = _live_owners(state, stage.outputs)
-        is_done = array("B", stage.state.translate(_IS_DONE))
+        is_done = array("B", stage.state.translate(_IS_DONE) + bytes(unassigned_count))
     else:
         numbers = pack_column(array("I", partitions))
         owners = _live_owners(state, map(SessionId, dict.fromkeys(owner)))

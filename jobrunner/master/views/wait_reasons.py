@@ -263,7 +263,7 @@ def _describe_progress(job: JobRecord, resource: str, workers: Mapping[SessionId
         if stage.complete:
             continue
         may_start = job.may_start(stage)
-        if not may_start and not stage.running:
+        if not (may_start or stage.running or stage.is_ahead):
             incomplete = dict.fromkeys(parent.spec.name for parent in job.parents(stage) if not parent.complete)
             parts.append(f"{stage.spec.name}: waiting for {' and '.join(incomplete)}")
             continue
@@ -273,8 +273,10 @@ def _describe_progress(job: JobRecord, resource: str, workers: Mapping[SessionId
         if stage.recomputes_deleted_output:
             text += " to recompute output that was deleted to free disk space"
         text += _describe_lost_input(job, stage, workers)
-        if may_start and stage.open_count:
-            text += f", {stage.open_count} waiting for {resource}"
+        if stage.is_ahead and stage.open_count:
+            text += f", {stage.open_count} waiting for {job.readers(stage.spec.name)[0].spec.name} to catch up"
+        elif may_start and stage.ready_count:
+            text += f", {stage.ready_count} waiting for {resource}"
             if job.submit.slots_max:
                 text += f" (at most {job.submit.slots_max} at once)"
         parts.append(text)

@@ -559,10 +559,16 @@ class AttemptTable:
         size = attempt.start.size
         owner = attempt.start.attempt.job if runs_user_code else None
         slots_max = self.slots_max if runs_user_code else _COMMIT_SLOTS_MAX
-        # An isolated attempt runs user code in child processes, which only a fresh slot can fork safely. No slot has
-        # the owner "", so asking for that owner always yields a new slot.
-        reusable_owner = JobId("") if attempt.start.isolation or attempt.start.needs_fresh_process else owner
-        choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self._gpus_for(attempt))
+        choice = choose_slot(
+            self._slots,
+            owner,
+            size,
+            slots_max=slots_max,
+            gpus=self._gpus_for(attempt),
+            is_pipelined=attempt.start.is_pipelined,
+            # An isolated attempt runs user code in child processes, which only a fresh slot can fork safely.
+            may_reuse=not (attempt.start.isolation or attempt.start.needs_fresh_process),
+        )
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
         if not choice.has_capacity:
             return actions
@@ -574,6 +580,7 @@ class AttemptTable:
         slot = self._slots[number]
         slot.token = attempt.start.token
         slot.job = attempt.start.attempt.job
+        slot.is_pipelined = attempt.start.is_pipelined
         slot.attempt_count += 1
         attempt.phase = AttemptPhase.RUNNING
         attempt.slot = number

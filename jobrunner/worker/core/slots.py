@@ -72,6 +72,7 @@ class Slot(msgspec.Struct):
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.
     waiting_stage: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
+    is_pipelined: bool = False  # See `Start`. It describes the current or most recent attempt.
 
     def vacate(self) -> None:
         self.token = None
@@ -83,6 +84,9 @@ class Slot(msgspec.Struct):
 #
 # An attempt that requests more CPUs or memory than one slot provides runs in a process that counts as several slots.
 # GPUs stay assigned to a process until it exits, because only then is their memory released.
+#
+# Stages that overlap keep each other's idle processes, beyond the number of slots. Otherwise a model would be loaded
+# again whenever its stage has had to wait for input.
 
 
 class SlotChoice(msgspec.Struct, frozen=True):
@@ -95,23 +99,41 @@ class SlotChoice(msgspec.Struct, frozen=True):
 
 
 def choose_slot(
-    slots: Mapping[int, Slot], owner: JobId | None, size: AttemptSize, *, slots_max: int, gpus: tuple[str, ...]
+    slots: Mapping[int, Slot],
+    owner: JobId | None,
+    size: AttemptSize,
+    *,
+    slots_max: int,
+    gpus: tuple[str, ...],
+    is_pipelined: bool = False,
+    may_reuse: bool = True,
 ) -> SlotChoice:
     """Choose a slot for an attempt of `owner`, or for a commit task if `owner` is None.
 
     `gpus` lists the GPUs that the attempt may use.
     """
-    used_slots = 0
+    candidates = {
+        number: slot
+        for number, slot in slots.items()
+        if not slot.is_dying and slot.waiting_stage is None and (slot.owner is None) == (owner is None)
+    }
+    used_slots = sum(slot.width for slot in candidates.values() if slot.token is not None)
+    if used_slots + size.slots > slots_max and size.slots:
+        return SlotChoice(has_capacity=False)
+
     idle = []
-    for number, slot in slots.items():
-        if slot.is_dying or slot.waiting_stage is not None or (slot.owner is None) != (owner is None):
+    spared = []
+    for number, slot in candidates.items():
+        if slot.token is not None:
             continue
-        if slot.token is None:
-            has_size = (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus)
-            if slot.owner == owner and has_size and set(slot.gpus).issubset(gpus):
-                return SlotChoice(number)
+        has_size = (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus)
+        if may_reuse and slot.owner == owner and has_size and set(slot.gpus).issubset(gpus):
+            return SlotChoice(number)
+        if is_pipelined and slot.is_pipelined and slot.owner == owner and not has_size:
+            spared.append(number)
+        else:
             idle.append(number)
-        used_slots += slot.width
+            used_slots += slot.width
 
     to_evict = []
     while used_slots + size.slots > slots_max and idle:
@@ -130,16 +152,14 @@ def choose_slot(
     free_gpus = tuple(gpu for gpu in gpus if milli_gpus_used[gpu] + size.milli_gpus // gpu_count <= 1000)[:gpu_count]
     if len(free_gpus) < gpu_count:
         # Evict idle slots that hold GPUs. The attempt waits until they have exited.
-        holders = tuple(number for number in idle + to_evict if set(slots[number].gpus).intersection(gpus))
+        holders = tuple(number for number in idle + to_evict + spared if set(slots[number].gpus).intersection(gpus))
         return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free_gpus)
 
 
 def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> SlotChoice:
     """Choose the idle slots to evict so that a waiting attempt can resume in its existing process."""
-    # Matches no slot's owner, so no idle slot is reused.
-    no_job = JobId("")
-    return choose_slot(slots, no_job, AttemptSize(width), slots_max=slots_max, gpus=())
+    return choose_slot(slots, JobId(""), AttemptSize(width), slots_max=slots_max, gpus=(), may_reuse=False)
 
 
 def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max: int) -> bool:

@@ -13,6 +13,7 @@ from unittest import mock
 import jobrunner as jr
 from jobrunner.cluster.ray import head, scaler
 from jobrunner.cluster.ray.nodes import RayView
+from tests.support.jobs import overlapping_steps
 
 HERE = Path.cwd()
 SMALL = {"object_store_memory": 80 << 20, "include_dashboard": False}
@@ -83,6 +84,20 @@ def retry_gets_another_gpu() -> None:
     ray.init("local", num_cpus=2, num_gpus=2, **SMALL)
     assert len(run(jr.from_items([1]).map(fail_on_first_device, gpus=1))) == 1
     assert len(noted("devices")) == 2
+
+
+def gpu_is_reserved_while_decoding_goes_on() -> None:
+    ray.init("local", num_cpus=2, num_gpus=1, **SMALL)
+    run(overlapping_steps.scores(), mappers=30, params={"log": HERE / "calls"})
+    overlapping_steps.check_scores(HERE / "out")
+    assert overlapping_steps.tasks_ahead_max(HERE / "calls") <= 5
+    assert noted("calls").count("load") <= 2, noted("calls")
+
+
+def overlapping_stages_share_one_cpu() -> None:
+    ray.init("local", num_cpus=1, num_gpus=1, **SMALL)
+    run(overlapping_steps.scores(), mappers=4, params={"log": HERE / "calls"})
+    overlapping_steps.check_scores(HERE / "out")
 
 
 def retry_gets_another_node_with_its_label() -> None:

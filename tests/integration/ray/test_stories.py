@@ -14,6 +14,8 @@ STORIES = [
     "failed_job_resumes_in_the_same_program",
     "tenants_get_their_turn",
     "retry_gets_another_gpu",
+    "overlapping_stages_share_one_cpu",
+    "gpu_is_reserved_while_decoding_goes_on",
     "retry_gets_another_node_with_its_label",
     "killed_actors_cost_no_finished_task",
     "job_uses_or_names_its_placement_group",
@@ -36,6 +38,7 @@ def test_story(story: str, tmp_path: Path) -> None:
         log.open("w") as out,
     ):
         env = os.environ | {"TMPDIR": root, "JOBRUNNER_RAY__DIRECTORY": f"{tmp_path}/nodes/{{node}}"}
+        env["PYTHONPATH"] = str(Path(__file__).parents[3])
         env["RAY_raylet_start_wait_time_s"] = "120"
         with subprocess.Popen(
             command, cwd=tmp_path, env=env, stdout=out, stderr=out, start_new_session=True

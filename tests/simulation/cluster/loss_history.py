@@ -150,8 +150,11 @@ class LossHistory:
             if job is None or placement.stage not in job.stages:
                 continue
             stage = job.stages[placement.stage]
-            if placement.partition in stage.running and not job.inputs_complete(stage):
+            if placement.partition in stage.running and job.incomplete_parents(stage):
                 self._world.mark("reader assigned while maps rerun")
+            inlet = stage.index.inlet
+            if placement.partition in stage.running and inlet and not job.stages[inlet.producer].was_complete:
+                self._world.mark("stages overlapped")
 
 
 def _loss_of(state: MasterState, session: SessionId) -> _Loss:

@@ -369,7 +369,11 @@ def lost_upstream_output_not_recomputed(patch: Patch) -> None:
 def deleted_output_is_not_recomputed(patch: Patch) -> None:
     """Only the output of lost workers is recomputed when it is needed again."""
     right = lost_output._lost_outputs
-    patch.setattr(lost_output, "_lost_outputs", lambda state, stage: right(state, stage) - {*stage.outputs_at(DELETED)})
+    patch.setattr(
+        lost_output,
+        "_lost_outputs",
+        lambda state, stage, among: right(state, stage, among) - {*stage.outputs_at(DELETED)},
+    )
 
 
 def downstream_keeps_stale_results(patch: Patch) -> None:
@@ -488,14 +492,14 @@ def waiting_counts_as_hanging(patch: Patch) -> None:
 
 def reader_combines_old_and_new_output(patch: Patch) -> None:
     """A reader keeps the block of a map whose rerun gave other rows, and reports the digest of the new ones."""
-    right = lost_output._restart_all
+    right = lost_output._restart
 
-    def restart_all(state: MasterState, job: JobRecord, stage: StageRecord, reason: str) -> None:
+    def restart(state: MasterState, job: JobRecord, stage: StageRecord, tasks: range, *, reason: str) -> None:
         # Longer jobs would break other invariants first.
         if len(job.stages) > 2:
-            right(state, job, stage, reason)
+            right(state, job, stage, tasks, reason=reason)
 
-    patch.setattr(lost_output, "_restart_all", restart_all)
+    patch.setattr(lost_output, "_restart", restart)
     patch.setattr(map_outputs, "replaced_outputs", lambda before, after, numbers: [])
 
 

@@ -20,3 +20,4 @@ def test_jobs_end_with_the_right_output_on_disks_that_run_low(seeds: range) -> N
     marks = play_seeds(lambda seed: play(seed, LOW_DISKS), seeds, file=FILE)
     if len(seeds) > 1:
         assert marks["output deleted"] and marks["deleted output recomputed"] and marks["job committed"]
+        assert marks["stages overlapped"]

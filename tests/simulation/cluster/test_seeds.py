@@ -36,6 +36,7 @@ RARE = (
     "lost map output recomputed",
     "output left for the next step",
     "lost output of a later step recomputed",
+    "stages overlapped",
     "output deleted",
     "deleted output recomputed",
     "reader resumed with its blocks",

@@ -157,7 +157,17 @@ def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
         yield f"{stage.fault_count} faults charged, actual {charged}"
 
 
+def _pipelined_edges(job: JobRecord) -> Iterator[str]:
+    for stage in job.stages.values():
+        if (inlet := stage.index.inlet) is not None:
+            produced = (p for p, value in enumerate(job.stages[inlet.producer].state) if value == TaskState.DONE)
+            ready = {p for p in produced if stage.state_of(p) == TaskState.OPEN}
+            if ready != inlet.ready:
+                yield f"the ready tasks of {stage.spec.name} are {sorted(ready)}, but indexed as {sorted(inlet.ready)}"
+
+
 def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
+    yield from _pipelined_edges(job)
     id = job.submit.job
     files = [file for stage in job.final_stages() for one in state.locks.winners.get((id, stage.spec.name), {}).values()
              for file in one.files if file.records and file.output not in RESERVED_OUTPUTS]  # fmt: skip

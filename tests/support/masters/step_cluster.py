@@ -12,7 +12,8 @@ from tests.support.masters.stage_graphs import one_to_one_from, shuffle_from
 
 STAGES = [
     StageSpec(StageName("1-map"), TaskKind.MAP, 4, False),
-    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, shuffle_from("1-map")),
+    # Otherwise its output would be deleted as soon as it has been read.
+    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, shuffle_from("1-map"), is_expensive=True),
     StageSpec(StageName("2-map"), TaskKind.MAP, 2, False, one_to_one_from("1-reduce")),
     StageSpec(StageName("2-reduce"), TaskKind.REDUCE, 2, True, shuffle_from("2-map")),
 ]

@@ -9,20 +9,21 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import AttemptFailure, Discard, Verdict, WorkerHeartbeat
 from jobrunner.support.ids import Epoch
 from tests.support.masters.fake_cluster import JOB, waiting_for
+from tests.support.masters.stage_graphs import SHUFFLE, stage
 from tests.support.masters.step_cluster import STAGES, Chain
 
 OUTPUT_BYTES = 10  # Of every task.
 
 
 def before_last_stage(chain: Chain) -> Chain:
-    for stage in ("1-map", "1-reduce", "2-map"):
-        chain.end(stage)
+    for name in ("1-map", "1-reduce", "2-map"):
+        chain.end(name)
     return chain
 
 
 def deleted(chain: Chain) -> dict[str, int]:
     stages = chain.state.jobs[JOB].stages
-    return {name: stage.outputs[DELETED] for name, stage in stages.items() if DELETED in stage.outputs}
+    return {name: table.outputs[DELETED] for name, table in stages.items() if DELETED in table.outputs}
 
 
 def free_all_disks(chain: Chain, count: int = 1_000) -> None:
@@ -43,7 +44,13 @@ def test_oldest_output_goes_first_and_live_output_stays() -> None:
 
 
 def test_expensive_output_goes_last() -> None:
-    chain = before_last_stage(Chain([replace(STAGES[0], is_expensive=True), *STAGES[1:]]))
+    shuffles = [
+        replace(STAGES[0], is_expensive=True),
+        replace(STAGES[1], is_expensive=False),
+        stage("2-map", 2, ("1-reduce", SHUFFLE)),
+        STAGES[3],
+    ]
+    chain = before_last_stage(Chain(shuffles))
     free_all_disks(chain, 1)
     assert deleted(chain) == {"1-reduce": 2}
 

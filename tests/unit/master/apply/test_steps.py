@@ -37,8 +37,10 @@ def test_step_starts_when_previous_step_is_done(chain: Chain) -> None:
     assert chain.state.jobs[JOB].cleaned_up and set(chain.started().values()) == {2, 4}
 
 
-def test_moving_output_off_unreachable_workers_requires_all_its_ancestors(chain: Chain) -> None:
+@pytest.mark.parametrize("is_input_kept", [True, False])
+def test_moving_output_off_unreachable_workers_requires_all_its_ancestors(is_input_kept: bool) -> None:
     """If only those workers can read the input, the move must not begin: it would be undone and repeated forever."""
+    chain = Chain([STAGES[0], replace(STAGES[1], is_expensive=is_input_kept), *STAGES[2:]])
     for stage in ("1-map", "1-reduce", "2-map"):
         chain.end(stage)
     job = chain.state.jobs[JOB]

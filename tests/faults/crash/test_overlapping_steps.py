@@ -1,0 +1,74 @@
+"""A model on a GPU works while its input is decoded, also after a kill, a drain or a resumption."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from jobrunner.client.remote.handle import JobHandle
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, cluster_for
+from tests.support.jobs.overlapping_steps import IMAGES, IMAGES_PER_TASK, check_scores, events, scores, tasks_ahead_max
+
+TASKS = IMAGES // IMAGES_PER_TASK
+
+
+@contextmanager
+def cluster_with_gpus(tmp_path: Path, *, workers: int, slots: int, **settings: object) -> Iterator[LocalCluster]:
+    gpus = {"worker.gpus": ",".join(map(str, range(workers)))}
+    with cluster_for(tmp_path, SETTINGS | gpus | settings, masters=1, workers=workers, slots=slots) as cluster:
+        yield cluster
+
+
+def submit(cluster: LocalCluster, tmp_path: Path, *, resume: bool = False) -> JobHandle:
+    job = scores().to_job("jsonl")
+    params = {"log": tmp_path / "log"}
+    return cluster.client.submit(job, output=tmp_path / "out", params=params, mappers=TASKS, resume=resume)
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_model_is_loaded_once_and_stays_close_behind(tmp_path: Path, slots: int) -> None:
+    with cluster_with_gpus(tmp_path, workers=1, slots=slots) as cluster:
+        submit(cluster, tmp_path).wait(120)
+
+    check_scores(tmp_path / "out")
+    assert events(tmp_path / "log").count("load") == 1
+    assert tasks_ahead_max(tmp_path / "log") <= 2 * slots + 1
+
+
+def test_decoder_pauses_behind_a_slow_model_and_resume_repeats_no_finished_call(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    for flag in ("hold", "fail"):
+        (tmp_path / f"log.{flag}").touch()
+    with cluster_with_gpus(tmp_path, workers=1, slots=2) as cluster:
+        handle = submit(cluster, tmp_path)
+        wait_until(lambda: "middle" in events(log), what="the middle image")
+        wait_until(lambda: "to catch up" in str(handle.status().waiting_for), what="the decoder to pause")
+        wait_until(lambda: len(list(cluster.directory.glob("worker-0/blocks/*/*/*"))) <= 5, what="the deletions")
+
+        (tmp_path / "log.hold").unlink()
+        assert handle.ended(120, cleanup=True).error is not None
+        (tmp_path / "log.fail").unlink()
+        submit(cluster, tmp_path, resume=True).wait(120)
+
+    check_scores(tmp_path / "out")
+    assert events(log).count("score") <= IMAGES + IMAGES_PER_TASK
+
+
+@pytest.mark.parametrize("fault", ["kill", pytest.param("drain", marks=pytest.mark.extended)])
+def test_loss_of_a_worker_repeats_no_finished_call(tmp_path: Path, fault: str) -> None:
+    log = tmp_path / "log"
+    (tmp_path / "log.hold").touch()
+    with cluster_with_gpus(tmp_path, workers=2, slots=2, **SHORT_LEASES) as cluster:
+        handle = submit(cluster, tmp_path)
+        wait_until(lambda: "middle" in events(log), what="the middle image")
+        if fault == "kill":
+            cluster.kill_worker(0)
+        else:
+            cluster.client.drain_worker(0)
+        (tmp_path / "log.hold").unlink()
+        status = handle.wait(120).status
+
+    check_scores(tmp_path / "out")
+    assert status.stages[-1].attempts["done"] == TASKS

@@ -1,0 +1,148 @@
+"""A task that reads one other task starts when that has finished, and the producers run a bounded distance ahead."""
+
+from msgspec.structs import replace
+
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.state.tasks import DELETED
+from jobrunner.master.views.demand import slot_demand
+from jobrunner.protocol.client import JobState, StageSpec
+from jobrunner.protocol.stage_graph import pipelined_edges
+from jobrunner.protocol.values import ResourceRequest
+from jobrunner.protocol.worker import Verdict
+from tests.support.masters.fake_cluster import JOB, waiting_for
+from tests.support.masters.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, stage
+from tests.support.masters.step_cluster import Chain
+
+TASKS = 60
+SLOTS = 8  # Of a `Chain`.
+GPU = ResourceRequest(milli_gpus=1000)
+DECODE = stage("decode", TASKS)
+SCORE = stage("score", TASKS, ("decode", ONE_TO_ONE), output="main")
+
+
+def running(chain: Chain, name: str) -> list[int]:
+    chain.tick()
+    chain.tick()
+    return sorted(start.attempt.partition for _, start in chain.running(name))
+
+
+def finish(chain: Chain, name: str, partition: int, *, other: int = 0) -> Verdict:
+    ((session, start),) = (pair for pair in chain.running(name) if pair[1].attempt.partition == partition)
+    del chain.held[session][start.token]
+    return chain.report(session, chain.result(start, other))
+
+
+def run_to_end(chain: Chain, *names: str) -> None:
+    for _ in range(2 * TASKS):
+        for name in names:
+            chain.end(name)
+        if chain.state.jobs[JOB].all_sealed():
+            return
+    raise AssertionError(waiting_for(chain.state, chain.state.jobs[JOB]))
+
+
+def test_reader_takes_the_slot_of_its_producer_and_deletes_its_input() -> None:
+    chain = Chain([DECODE, SCORE])
+    assert running(chain, "decode") == list(range(SLOTS))
+    finish(chain, "decode", 5)
+    assert running(chain, "score") == [5] and len(running(chain, "decode")) == SLOTS - 1
+
+    assert finish(chain, "score", 5) == Verdict.WON
+    assert chain.table("decode").outputs == {DELETED: 1}
+    run_to_end(chain, "decode", "score")
+    assert chain.table("decode").started == chain.table("score").started == TASKS
+
+
+def test_expensive_output_and_output_with_other_readers_stay() -> None:
+    second_reader = stage("count", 1, ("decode", BROADCAST), output="main", first_split=TASKS)
+    for stages in ([replace(DECODE, is_expensive=True), SCORE], [DECODE, SCORE, second_reader]):
+        chain = Chain(stages)
+        chain.end("decode")
+        assert set(chain.end("score")) == {Verdict.WON}
+        assert DELETED not in chain.table("decode").outputs
+
+
+def test_producers_pause_for_a_reader_without_a_worker_also_after_a_restore() -> None:
+    chain = Chain([DECODE, replace(SCORE, resources=GPU)])
+    for _ in range(5):
+        chain.end("decode")
+        chain.state = decode_state(encode_state(chain.state))
+        chain.new_leader()
+    assert chain.table("decode").done == SLOTS
+
+    demand = slot_demand(chain.state, chain.leader, now=chain.now, now_ms=0)
+    assert [(kind.request, count) for kind, count in demand.tasks] == [(GPU, SLOTS)]
+
+
+def test_gpu_is_requested_while_its_first_input_is_produced() -> None:
+    chain = Chain([DECODE, replace(SCORE, resources=GPU)])
+    running(chain, "decode")
+    demand = slot_demand(chain.state, chain.leader, now=chain.now, now_ms=0)
+    assert [(kind.request, count) for kind, count in demand.tasks] == [(ResourceRequest(), TASKS)]
+    assert {kind.request for kind in demand.standby} == {ResourceRequest(), GPU}
+
+
+def test_producers_pause_until_the_reader_has_its_broadcast() -> None:
+    small = stage("small", 1, first_split=TASKS)
+    chain = Chain([DECODE, small, stage("score", TASKS, ("decode", ONE_TO_ONE), ("small", BROADCAST), output="main")])
+    chain.end("decode")
+    assert running(chain, "small") == [0] and not running(chain, "decode") and not running(chain, "score")
+    assert "52 waiting for score to catch up" in str(waiting_for(chain.state, chain.state.jobs[JOB]))
+    run_to_end(chain, "small", "decode", "score")
+
+
+def test_other_rows_from_a_rerun_restart_only_the_task_that_reads_them() -> None:
+    chain = Chain([DECODE, SCORE])
+    chain.end("decode")
+    assert running(chain, "score") == list(range(SLOTS))
+    kept, lost = (chain.table("decode").outputs_at(session)[0] for session in chain.sessions)
+    finish(chain, "score", kept)
+    chain.lose(1)
+
+    assert lost in running(chain, "decode")
+    assert finish(chain, "decode", lost, other=1) == Verdict.ACCEPTED
+    run_to_end(chain, "decode", "score")
+    assert chain.job == JobState.RUNNING and chain.table("score").last_attempt[kept] == 0
+
+
+def test_other_rows_from_a_rerun_fail_the_job_if_a_sealed_task_has_read_the_old_ones() -> None:
+    chain = Chain([DECODE, SCORE, replace(SCORE, name="copy")])
+    chain.end("decode")
+    (first, *_) = running(chain, "copy")
+    finish(chain, "copy", first)
+    chain.lose(chain.sessions.index(chain.table("decode").owner[first]))
+    chain.end("copy")
+    chain.end("score")
+
+    assert first in running(chain, "decode")
+    finish(chain, "decode", first, other=1)
+    assert chain.job == JobState.FAILED
+
+
+def test_waiting_reducers_lend_their_slots_to_both_stages() -> None:
+    middle = stage("score", TASKS, ("decode", ONE_TO_ONE))
+    chain = Chain([DECODE, middle, stage("total", 2 * SLOTS, ("score", SHUFFLE), output="main")])
+    while not chain.table("score").complete:
+        chain.end("decode")
+        chain.end("score")
+    assert len(running(chain, "total")) == SLOTS
+
+    chain.lose(0)
+    for _ in range(2 * TASKS):
+        chain.end("decode")
+        chain.end("score")
+    assert chain.table("score").complete
+    run_to_end(chain, "total")
+
+
+def test_stages_that_request_gpus_differently_do_not_overlap() -> None:
+    def pipelined_readers(*requests: ResourceRequest) -> list[str]:
+        stages: list[StageSpec] = []
+        for number, request in enumerate(requests):
+            edges = [(stages[-1].name, ONE_TO_ONE)] if stages else []
+            stages.append(replace(stage(str(number), 1, *edges), resources=request))
+        return [reader for _, reader in pipelined_edges(stages)]
+
+    cpu = ResourceRequest()
+    assert pipelined_readers(cpu, GPU, cpu, GPU) == ["1", "2", "3"]
+    assert pipelined_readers(cpu, GPU, cpu, ResourceRequest(milli_gpus=500)) == ["1", "2"]
