@@ -8,7 +8,7 @@ import hashlib
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType
@@ -39,7 +39,8 @@ def library_key(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals) -> str
 
     sources = [module.source for module in bundle.modules if runs_top_level(module, snapshot)]
     functions = list(filter(bytecode.has_imports, snapshot.codes))
-    if _may_configure_before_import(list(map(_top_level, sources)), functions):
+    own_packages = {package_of(module.name) for module in bundle.modules}
+    if _may_configure_before_import(list(map(_top_level, sources)), functions, own_packages=own_packages):
         return ""
 
     site_directories = [path for path in map(str, sys.path) if is_installed(path + os.sep) and os.path.exists(path)]
@@ -61,19 +62,24 @@ def library_key(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals) -> str
     return hashlib.blake2b(ascii(conditions).encode(), key=_SALT, digest_size=16).hexdigest()
 
 
-def _may_configure_before_import(top_levels: Sequence[CodeType], functions: Sequence[CodeType]) -> bool:
+def _may_configure_before_import(
+    top_levels: Sequence[CodeType], functions: Sequence[CodeType], *, own_packages: Set[str]
+) -> bool:
     """Return whether a statement such as `library.mode = 1` or `library.use(1)` may run before a library's import."""
+
+    def libraries(modules: Iterable[str]) -> set[str]:
+        return set(map(package_of, modules)) - _PRELOADED - own_packages
+
     imports = {code: bytecode.imports_around_effects(code) for code in (*top_levels, *functions)}
-    if any(_libraries(found.after_effect) for found in imports.values()):
-        return True
+    for found in imports.values():
+        # The user's own modules may import further libraries.
+        has_own_import = not own_packages.isdisjoint(map(package_of, found.after_effect))
+        if libraries(found.after_effect) or (has_own_import and libraries(found.before_effect)):
+            return True
 
     # One module may configure a package, and other code may import more of it.
-    importers = Counter(name for found in imports.values() for name in _libraries(found.all))
-    return any(importers[name] > 1 for code in top_levels for name in _libraries(imports[code].before_effect))
-
-
-def _libraries(modules: Iterable[str]) -> set[str]:
-    return set(map(package_of, modules)) - _PRELOADED
+    importers = Counter(name for found in imports.values() for name in libraries(found.all))
+    return any(importers[name] > 1 for code in top_levels for name in libraries(imports[code].before_effect))
 
 
 @lru_cache(maxsize=256)
