@@ -37,12 +37,14 @@ from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS, concatenate
 from jobrunner.dataset.operators.tables.packing import with_nulls
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
+from jobrunner.engine.shuffle.kernels.sorting import first_words
 from jobrunner.support.system.imports import pc
 
 # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
 _CODES_MAX = 1 << 32
 
 _INT64_MAX = (1 << 63) - 1
+_PREFIX_SORT_ROWS_MIN = 1_000
 _FIXED_WIDTH_MAX = 40  # In bytes. That is enough for three encoded numbers or times.
 
 # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
@@ -269,8 +271,18 @@ def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
     if not is_ordered:
         return Codes(numbers, limit)
     rank_of_entry = np.empty(limit, np.int64)
-    rank_of_entry[numbers_of(pc.sort_indices(encoded.dictionary))] = np.arange(limit)
+    rank_of_entry[_order_of_distinct(encoded.dictionary)] = np.arange(limit)
     return Codes(rank_of_entry[numbers], limit)
+
+
+def _order_of_distinct(values: pa.Array) -> Integers:
+    """Return the indices that sort distinct values. Text that differs within 8 bytes, as ids do, sorts as integers."""
+    if values.type in BYTE_STRINGS and len(values) > _PREFIX_SORT_ROWS_MIN and not values.null_count:
+        prefixes = first_words(values)
+        order = np.argsort(prefixes)
+        if np.diff(prefixes[order]).all():
+            return order
+    return numbers_of(pc.sort_indices(values))
 
 
 def _dense_codes(numbers: Integers, order: Integers) -> Codes:
