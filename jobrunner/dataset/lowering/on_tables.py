@@ -278,7 +278,13 @@ class TablePlanner:
         return branch.then(Sort(table.order), table.order_call)
 
     def by_range(
-        self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
+        self,
+        table: TypedBranches,
+        keys: tuple[SortKey, ...],
+        call: CallSite | None,
+        *,
+        breaks_ties: bool,
+        wrap: Callable[[ByRange], Operator] = lambda partitioner: partitioner,
     ) -> Branch:
         """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
         stages = self.stages
@@ -292,7 +298,7 @@ class TablePlanner:
         for position, branch in enumerate(branches):
             receiver, edges = stages.with_broadcasts(branch, samples)
             by_range = ByRange(keys, edges, breaks_ties=breaks_ties, branch=position)
-            parents.append(stages.close(receiver.then(by_range, as_step(call, "ranges"))))
+            parents.append(stages.close(receiver.then(wrap(by_range), as_step(call, "ranges"))))
 
         shuffle = ShuffleOptions(keeps_order=True, input_bytes=known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())

@@ -15,7 +15,9 @@ from jobrunner.dataset.lowering.packing import OperationPlanner
 from jobrunner.dataset.operators.records.transport import (
     ORDER,
     Pack,
+    RestoreOrder,
     Unpack,
+    WithoutOrder,
 )
 from jobrunner.dataset.operators.tables.exchange import (
     AddRandomKey,
@@ -24,6 +26,7 @@ from jobrunner.dataset.operators.tables.exchange import (
 )
 from jobrunner.dataset.operators.tables.keys import SortKey
 from jobrunner.dataset.operators.tables.sorting import (
+    Sort,
     TopRows,
 )
 from jobrunner.dataset.plan import nodes
@@ -82,8 +85,18 @@ class SortPlanner(OperationPlanner):
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1)).then(LoadBatches()).then(top)
         else:
             stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
-            branch = self._sorted(node, stored, SortKey(ORDER))
+            branch = self._sorted_records(node, stored)
         return self._with_summary(node, branch, summary, Unpack)
+
+    def _sorted_records(self, node: nodes.SortNode, stored: Branches) -> Branch:
+        """Sort packed records by the column ORDER, without shuffling the text of a key twice."""
+        keys = (SortKey(ORDER),)
+        if node.key.functions:
+            return self._sorted(node, stored, *keys)
+
+        wrap = partial(WithoutOrder, key=node.key)
+        ranges = self._tables.by_range(TypedBranches(stored, {}), keys, node.call, breaks_ties=True, wrap=wrap)
+        return ranges.then(RestoreOrder(node.key, node.descending), node.call).then(Sort(keys), node.call)
 
     def _shuffle_records(self, node: nodes.RandomOrderNode, branches: Branches) -> Branch:
         parents = self._packed(node, branches, Pack((StoreBatches(),)))

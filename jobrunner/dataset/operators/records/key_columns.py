@@ -29,7 +29,7 @@ from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.runtime.user_code import Steps
 
 
-class _TupleKeys(Sequence[tuple[object, ...]]):
+class TupleKeys(Sequence[tuple[object, ...]]):
     """Keys of several fields, which stay apart because they are encoded field by field."""
 
     def __init__(self, fields: list[Sequence[object]]) -> None:
@@ -64,7 +64,7 @@ class ChunkKeys:
             keys = chunk.rows() if chunk.are_dicts else canonical_keys(chunk.rows())
         else:
             fields = [canonical_keys(column.values()) for column in self._evaluator.evaluate(chunk)]
-            keys = _TupleKeys(fields) if self._key.is_tuple else fields[0]
+            keys = TupleKeys(fields) if self._key.is_tuple else fields[0]
         return list(map(with_text_uuids, keys)) if self._key.has_text_uuids else keys
 
 
@@ -80,7 +80,7 @@ def _have_tuples(keys: Sequence[object]) -> bool:
 
 def _tuple_fields(keys: Sequence[Any]) -> list[Sequence[object]]:
     """Return the values at each position if all keys are tuples of one length, and otherwise []."""
-    if isinstance(keys, _TupleKeys):
+    if isinstance(keys, TupleKeys):
         return keys.fields
     if set(map(type, keys)) == {tuple} and len(set(map(len, keys))) == 1:
         return list(zip(*keys, strict=True))

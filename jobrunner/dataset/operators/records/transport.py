@@ -28,6 +28,7 @@ from jobrunner.dataset.operators.records.columns import with_dicts
 from jobrunner.dataset.operators.records.evaluation import ChunkEvaluator
 from jobrunner.dataset.operators.records.key_columns import (
     ChunkKeys,
+    TupleKeys,
     canonical_keys,
     distinct_keys,
     join_keys,
@@ -38,11 +39,19 @@ from jobrunner.dataset.operators.records.key_families import check_families
 from jobrunner.dataset.operators.records.mixed_columns import ArrowColumn, PackedColumn
 from jobrunner.dataset.operators.records.summaries import Summary, summaries
 from jobrunner.dataset.operators.tables.aggregation import FoldRows
-from jobrunner.dataset.operators.tables.batches import chunks, concatenated, piece_bytes, take, with_columns
-from jobrunner.dataset.operators.tables.exchange import KEY, ByHash, Part
+from jobrunner.dataset.operators.tables.batches import (
+    chunks,
+    concatenated,
+    piece_bytes,
+    select_columns,
+    take,
+    with_columns,
+)
+from jobrunner.dataset.operators.tables.exchange import KEY, ByHash, Part, Partitioner
 from jobrunner.dataset.operators.tables.hot_keys import note_hot_key
 from jobrunner.dataset.operators.tables.keys import SortKey, groups_of, sort_order
-from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, unpacked
+from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, PLAIN_TYPES, unpacked
+from jobrunner.dataset.operators.tables.sorting import ByRange
 from jobrunner.dataset.operators.tables.windows import (
     DropHighRanks,
     FoldPartitions,
@@ -181,6 +190,46 @@ class FirstInOrder(OnBatches, frozen=True):
         first_ranks = np.full(len(groups.first_rows), len(batch))
         np.minimum.at(first_ranks, groups.ids[order], np.arange(len(batch)))
         return take(batch, np.sort(order[first_ranks]))
+
+
+class WithoutOrder(Partitioner, frozen=True):
+    """Partition records by range, and leave out their column ORDER wherever `RestoreOrder` can derive it from text."""
+
+    partitioner: ByRange
+    key: Key
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        for partitions, batch in self.partitioner.run(items):
+            has_key_text = bool(_key_columns(batch[RECORD], self.key))
+            yield partitions, select_columns(batch, [RECORD]) if has_key_text else batch
+
+
+class RestoreOrder(OnBatches, frozen=True):
+    key: Key
+    descending: Directions
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in items:
+            if ORDER in batch.schema.names:
+                yield batch
+                continue
+            fields = [canonical_keys(unpacked(column)) for column in _key_columns(batch[RECORD], self.key)]
+            order = sort_keys(TupleKeys(fields) if self.key.is_tuple else fields[0], self.descending)
+            yield batch_of({ORDER: order, RECORD: batch[RECORD]}, len(batch))
+
+
+def _key_columns(records: pa.Array, key: Key) -> list[pa.Array]:
+    """Return the packed columns that make up a key if they are plain and one has text. Otherwise return []."""
+    if key.is_whole_record:
+        columns = [] if key.is_tuple else [records]
+    elif pa.types.is_struct(records.type) and not (records.null_count or key.expressions):
+        fields = dict(zip(records.type.names, records.flatten(), strict=True))
+        columns = [fields[name] for name in key.names] if fields.keys() >= set(key.fields) else []
+    else:
+        return []
+
+    types = {column.type for column in columns}
+    return columns if types.issubset(PLAIN_TYPES) and not types.isdisjoint((pa.string(), pa.binary())) else []
 
 
 class MergeSummaries(Operator, frozen=True):
