@@ -58,6 +58,9 @@ SOURCES_MAX = 20
 # Per stage. An agent sends a slot the map output locations of all edges in one size-limited message.
 EDGES_MAX = 12
 
+# Blobs up to this size are sent with the job, which saves a round trip.
+SMALL_BLOB_BYTES = 1 << 14
+
 
 class EdgeKind(StrEnum):
     """The part of a parent stage's output that task N of a consumer reads."""

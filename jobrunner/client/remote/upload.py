@@ -19,6 +19,7 @@ from jobrunner.data.storage.blobs import catalog
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.shipping.packing.hash_calls import warn_of_other_hash_seed
 from jobrunner.protocol.client import (
+    SMALL_BLOB_BYTES,
     GetJob,
     HaveBlobs,
     JobState,
@@ -44,9 +45,6 @@ logger = logging.getLogger(__name__)
 
 # Blobs are uploaded in chunks of this size, one per log entry.
 _CHUNK_BYTES = 1 << 18
-
-# Blobs up to this size are sent with the job, which saves a round trip.
-_SMALL_BLOB_BYTES = _CHUNK_BYTES // 16
 
 _SUBMIT_TRIES = 3
 
@@ -115,7 +113,7 @@ def send(cluster: RemoteCluster, built: "BuiltJob") -> JobHandle:
     outcome is indeterminate.
     """
     failpoint("client.submit.before")
-    small = {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= _SMALL_BLOB_BYTES}
+    small = {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= SMALL_BLOB_BYTES}
     message = SubmitWithBlobs(built.submit, small)
     _upload_large(cluster, built)
     _upload_missing(cluster, built, message)

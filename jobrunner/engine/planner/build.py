@@ -163,6 +163,7 @@ def build_plan(
         split_limits=tuple(split_limits.items()),
         stages=stages,
         sources=tuple(sources),
+        code_bytes=len(code.bundle),
         has_requirements=bool(graph.requirements),
         library_key=code.library_key,
         has_timeouts=graph.has_timeouts,

@@ -249,6 +249,7 @@ class JobPlan(CommitPlan, frozen=True):
     sources: tuple[InputPlan, ...]  # Indexed by `InputFile.source`.
     attempt: AttemptPlan
     storage: StorageSection = msgspec.field(default_factory=StorageSection)
+    code_bytes: int = 0
     has_requirements: bool = False
     library_key: str = ""  # If not empty, the job inherits the libraries that earlier jobs with this key have imported.
     has_timeouts: bool = False  # Some function has `timeout=`.

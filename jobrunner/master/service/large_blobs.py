@@ -233,7 +233,7 @@ class LargeBlobs:
             nonlocal unread
             wire.answer(100)
             unread = size
-            await receive(read, size, blob.hash, path, is_durable=True)
+            await receive(wire, read, size, blob.hash, path, is_durable=True)
 
         with self._transfer_slot():
             try:
@@ -241,7 +241,8 @@ class LargeBlobs:
             except RequestRefused:
                 # The disk is full. Drain the upload, since the client reads the error only afterwards.
                 while unread:
-                    await asyncio.wait_for(read(min(unread, _DISCARD_CHUNK_BYTES)), STALL_S)
+                    async with wire.unless_stalled(STALL_S):
+                        await read(min(unread, _DISCARD_CHUNK_BYTES))
                 raise
 
     async def _copy(self, blob: BlobId, size: int) -> int:

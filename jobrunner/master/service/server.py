@@ -461,7 +461,7 @@ class MasterServer:
         return LeaderChanged(Epoch(self._epoch), self._leader_address, beacon_ms)
 
     def _send_beacons(self, now: float) -> None:
-        """Repeat the leader's announcement on each connection that is due for it, as a sign of life."""
+        """Repeat the announcement of the leader on each connection that is due for it, as a sign of life."""
         for role, beacons in self._beacons.items():
             announcement = self._announcement(role)
             interval_ms = announcement.beacon_ms or self.settings.session.beacon_ms
@@ -492,8 +492,7 @@ class MasterServer:
         self._ticked_at = now
         if elapsed > GAP_S and self._controller is not None:
             logger.warning("event loop stalled for %.1f s: extending leases accordingly", elapsed)
-        if self._controller is not None:
-            self._send_beacons(now)
+        self._send_beacons(now)
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
         self.wake()
 

@@ -36,6 +36,10 @@ FRAME_BYTES_MAX = 1 << 20  # The largest message between processes.
 # The size limit for the items in one page of a long response.
 PAGE_BYTES = FRAME_BYTES_MAX // 2
 
+# A larger request gets the time to cross a link of this speed, in addition to its timeout.
+_LARGE_REQUEST_BYTES = 16_384
+_BYTES_PER_S_MIN = 4_096
+
 # Unsent bytes per connection before messages are dropped.
 QUEUE_BYTES_MAX = 8 << 20
 
@@ -213,8 +217,11 @@ class Channel:
         if len(self._calls.by_id) >= self.calls_max:
             raise ClusterUnavailable(f"{self.calls_max} calls are outstanding on this connection")
         call = self._last_id + 1
+        body = self._body(message)
+        if len(body) > _LARGE_REQUEST_BYTES:
+            timeout_s += len(body) / _BYTES_PER_S_MIN
         deadline_ms = min(max(round(timeout_s * 1000), 0), DEADLINE_MS_MAX)
-        if not self._enqueue(self._encoder.encode(Request(call, deadline_ms, self._body(message))), call=call):
+        if not self._enqueue(self._encoder.encode(Request(call, deadline_ms, body)), call=call):
             raise ClusterUnavailable(f"{self.queue_bytes} bytes are queued on this connection")
         self._last_id = call
         self._unsent.add(call)

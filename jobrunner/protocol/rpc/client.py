@@ -13,7 +13,7 @@ A call is retried until it gets a response or its deadline passes:
 
 Every attempt sends the same message with the same ids, so the masters can detect duplicates.
 
-The leader sends a beacon (a heartbeat) every `session.beacon_ms`. A master is unresponsive if no frame has arrived for
+Each master sends a beacon (a heartbeat) every `session.beacon_ms`. A master is unresponsive if no frame has arrived for
 several such intervals. The client counts timer ticks, not seconds, so suspending its process counts as only one tick.
 """
 
@@ -21,6 +21,7 @@ import asyncio
 import math
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from http import HTTPStatus
@@ -90,6 +91,7 @@ class MasterClient:
         role: Role,
         identity: str = "",
         name: str = "",
+        number: int = 0,
         decode: Decode,
         on_push: OnPush | None = None,
         settings: Settings,
@@ -112,6 +114,7 @@ class MasterClient:
             timeout_s=settings.limits.call_timeout_ms / 1000,
         )
         self._settings = settings
+        self._number = number  # Of a worker.
         self._rng = random.Random()
         self._loop = asyncio.get_running_loop()
         self._closed = False
@@ -119,7 +122,7 @@ class MasterClient:
 
         self._attempts: dict[asyncio.Future[msgspec.Struct], _CallAttempt] = {}
         self._tick = 0
-        self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
+        self._liveness: dict[str, object] = {}  # Of each connection at the last tick, by address.
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
         self._silent_ticks_max = _MISSED_BEACONS_MAX
 
@@ -315,14 +318,12 @@ class MasterClient:
             await asyncio.sleep(self._settings.session.beacon_ms / 1000)
             self._tick += 1
             for address, dialer in self._dialers.items():
-                frames = 0
-                if dialer.connection:
-                    frames = dialer.connection.frames_received
-                if frames != self._frames.get(address):
+                liveness = dialer.connection and dialer.connection.liveness
+                if liveness != self._liveness.get(address):
                     self._silent_ticks[address] = 0
                 else:
                     self._silent_ticks[address] = self._silent_ticks.get(address, 0) + 1
-                self._frames[address] = frames
+                self._liveness[address] = liveness
             if len(self.connected) > 1:
                 self._abandon_attempts(
                     lambda attempt: (
@@ -365,8 +366,10 @@ class MasterClient:
             await self._wait_for_change(left_s)
         return bool(self.connected)
 
-    async def fetch(self, path: str, *, bytes_max: int, timeout_s: float | None = None) -> bytes:
-        """Fetch the value at `path` from the leader, falling back to other connected masters.
+    async def fetch(
+        self, path: str, *, bytes_max: int, timeout_s: float | None = None, leader_first: bool = True
+    ) -> bytes:
+        """Fetch the value at `path` from the first connected master that has it. `timeout_s` limits only a stall.
 
         Every master eventually stores every blob. Raises the last master's ClusterUnavailable, RequestRefused or Denied
         error.
@@ -377,7 +380,7 @@ class MasterClient:
         failure: RequestRefused | ClusterUnavailable = ClusterUnavailable(
             f"no master of {', '.join(self._dialers)} is connected"
         )
-        for address in sorted(self.connected, key=lambda master: master != self.leader_address):
+        for address in self._by_preference(leader_first=leader_first):
             try:
                 return await fetch(self.session, address, path, bytes_max=bytes_max, timeout_s=timeout_s)
             except (RequestRefused, ClusterUnavailable) as error:
@@ -449,14 +452,15 @@ class MasterClient:
             status = await post(self.session, address, BlobRequest("replicate", blob))
 
     def _by_preference(self, *, leader_first: bool) -> list[str]:
-        """Return the connected masters in random order, with the leader first or last and silent masters at the end."""
-        return sorted(
-            self._rng.sample(self.connected, len(self.connected)),
-            key=lambda address: (
-                self._silent_ticks.get(address, 0) >= self._silent_ticks_max,
-                (address == self.leader_address) != leader_first,
-            ),
-        )
+        """Return the connected masters, with the leader first or last and silent masters at the end.
+
+        Workers with consecutive numbers begin with different followers, so that downloads share their links evenly.
+        """
+        leader = [address for address in self.connected if address == self.leader_address]
+        followers = deque(sorted(set(self.connected) - set(leader)))
+        followers.rotate(self._number)
+        in_order = [*leader, *followers] if leader_first else [*followers, *leader]
+        return sorted(in_order, key=lambda address: self._silent_ticks.get(address, 0) >= self._silent_ticks_max)
 
     async def close(self) -> None:
         """Close all connections and fail outstanding calls. Idempotent."""

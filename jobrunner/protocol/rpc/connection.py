@@ -44,6 +44,9 @@ logger = logging.getLogger(__name__)
 # Limit for writes that bypass the writer task. They cannot fill the write buffer.
 _DIRECT_WRITE_BYTES = 16_384
 
+# Calls do not time out while a frame is arriving, unless it stalls for this long.
+_FRAME_STALL_S = 5.0
+
 # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
 _FLUSH_S = 0.2
 
@@ -127,7 +130,7 @@ class Outbox:
 
 
 class Connection:
-    """An open connection to `peer`. `closed` is set on disconnect. `frames_received` serves as a liveness signal."""
+    """An open connection to `peer`. `closed` is set on disconnect."""
 
     def __init__(
         self,
@@ -176,10 +179,16 @@ class Connection:
         self._writing_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf  # The deadline that `_timer` is set for.
+        self._liveness_at_deadline = (0, 0)
 
         _limit_unacknowledged(wire.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
 
     # --- public interface ---
+
+    @property
+    def liveness(self) -> tuple[int, int]:
+        """A value that changes whenever a frame, or a part of a long one, arrives."""
+        return self.frames_received, self._wire.delivered_bytes if self._wire.is_in_frame else 0
 
     def push(self, message: msgspec.Struct | bytes) -> bool:
         """Send a one-way message. Return False if it was dropped because the queue is full or the peer is gone.
@@ -424,6 +433,13 @@ class Connection:
     def _on_timer(self) -> None:
         self._timer = None
         self._timer_at = inf
+        # The response may be in the frame that is arriving, or behind it.
+        if self._wire.is_in_frame and self.liveness != self._liveness_at_deadline:
+            self._liveness_at_deadline = self.liveness
+            self._timer_at = -inf  # No new call may fire the timer sooner.
+            self._timer = self._loop.call_later(_FRAME_STALL_S, self._on_timer)
+            return
+
         expired = self._channel.expire(self._clock.now())
         for call, sent in expired.calls.items():
             problem = "did not respond in time" if sent else "did not accept the call in time"

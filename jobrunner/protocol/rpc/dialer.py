@@ -248,12 +248,13 @@ def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
 async def fetch(session: ClusterSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
     """Return the bytes that a server offers at `path`, such as a blob (see `RpcServer.values`).
 
-    Raises ClusterUnavailable (unreachable, truncated or server error), Denied, or RequestRefused (not found, with a
-    `status` field, or larger than `bytes_max`).
+    Raises ClusterUnavailable (unreachable, stalled for `timeout_s`, truncated or server error), Denied, or
+    RequestRefused (not found, with a `status` field, or larger than `bytes_max`).
     """
     try:
         async with asyncio.timeout(timeout_s):
             wire, answer = await open_wire(session, address, path)
+        async with wire.unless_stalled(timeout_s):
             with _closed_on_error(wire, address):
                 if answer.status == HTTPStatus.NOT_FOUND:
                     raise RequestRefused(f"{address} has no {path}", address=address, status=answer.status)
@@ -263,7 +264,7 @@ async def fetch(session: ClusterSession, address: str, path: str, *, bytes_max: 
                     raise RequestRefused(f"{address}: {path} is larger than {bytes_max} bytes", address=address)
                 value = await wire.read(answer.size)
     except TimeoutError:
-        raise ClusterUnavailable(f"{address}: GET {path} took longer than {timeout_s:g} s", address=address) from None
+        raise ClusterUnavailable(f"{address}: GET {path} stalled for {timeout_s:g} s", address=address) from None
     wire.close()
     return value
 

@@ -30,7 +30,7 @@ from jobrunner.support.system.portability import sync_data
 
 DIRECTORY = "blobs"  # In a master's directory.
 PATH = "/large-blobs"  # The path of the masters' stream for these transfers.
-STALL_S = 30.0  # Timeout for one chunk.
+STALL_S = 30.0  # A transfer fails after one or two such periods without any data.
 
 _CHUNK_BYTES = 1 << 19
 
@@ -68,7 +68,7 @@ def _written_atomically(path: str) -> Iterator[str]:
             os.unlink(temporary)
 
 
-async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durable: bool) -> None:
+async def receive(wire: Wire, read: ReadChunk, size: int, blob: Hash, path: str, *, is_durable: bool) -> None:
     """Write a body of `size` bytes to `path`. Raises ClusterUnavailable if it is truncated, CorruptData or OSError."""
     digest = hashlib.sha256()
 
@@ -83,7 +83,7 @@ async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durab
     with _written_atomically(path) as temporary, open(temporary, "xb") as file:
         for offset in range(0, size, _CHUNK_BYTES):
             with _network_errors(f"blob {blob[:12]}"):
-                async with asyncio.timeout(STALL_S):
+                async with wire.unless_stalled(STALL_S):
                     chunk = await read(min(_CHUNK_BYTES, size - offset))
             await asyncio.to_thread(write, chunk, offset + len(chunk))
         if digest.hexdigest() != blob:
@@ -116,7 +116,7 @@ async def _send_chunks(wire: Wire, file: BinaryIO, *, compresses: bool) -> None:
             wire.send(chunk)
         else:
             wire.write(chunk)
-        async with asyncio.timeout(STALL_S):
+        async with wire.unless_stalled(STALL_S):
             await wire.drain()
 
 
@@ -129,7 +129,7 @@ async def send_value(wire: Wire, status: int, value: bytes) -> None:
     wire.send(msgspec.msgpack.encode(OpeningResponse(status, len(value))))
     for start in range(0, len(value), _CHUNK_BYTES):
         wire.write(value[start : start + _CHUNK_BYTES])
-        async with asyncio.timeout(STALL_S):
+        async with wire.unless_stalled(STALL_S):
             await wire.drain()
 
 
@@ -169,7 +169,7 @@ async def download(
                 read: ReadChunk = wire.read
                 if is_durable:
                     read = partial(_read_compressed, wire)
-                return await receive(read, answer.size, blob.hash, path, is_durable=is_durable)
+                return await receive(wire, read, answer.size, blob.hash, path, is_durable=is_durable)
         except (ClusterUnavailable, RequestRefused, CorruptData) as error:
             # Prefer ClusterUnavailable, which callers retry.
             if number == 0 or not isinstance(failure, ClusterUnavailable):
@@ -225,7 +225,7 @@ async def _open_request(session: ClusterSession, address: str, request: BlobRequ
 
 async def _read_answer(wire: Wire, address: str) -> OpeningResponse:
     with _network_errors(address):
-        async with asyncio.timeout(STALL_S):
+        async with wire.unless_stalled(STALL_S):
             answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
             if answer.status < HTTPStatus.BAD_REQUEST:
                 return answer

@@ -1,10 +1,13 @@
 """Frames on a TCP or TLS stream. Each is a 4-byte big-endian length, followed by that many bytes."""
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 
 import msgspec
 
 from jobrunner.protocol.rpc.channel import BadFrame, OpeningResponse
+from jobrunner.support.system.portability import delivered_bytes
 
 LENGTH_BYTES = 4
 
@@ -14,6 +17,30 @@ class Wire:
         self.transport = writer.transport
         self._reader = reader
         self._writer = writer
+        self.is_in_frame = False  # A frame has begun to arrive, but is not complete.
+
+    @property
+    def delivered_bytes(self) -> int:
+        """A count that grows whenever data gets through, in either direction."""
+        connection = self.transport.get_extra_info("socket")
+        return 0 if connection is None else delivered_bytes(connection)
+
+    @contextlib.asynccontextmanager
+    async def unless_stalled(self, seconds: float) -> AsyncIterator[None]:
+        """Raise TimeoutError if no data gets through during one period of this length, however long the block takes."""
+        async with asyncio.timeout(None) as timeout:
+            watchdog = asyncio.create_task(self._expire_when_stalled(timeout, seconds))
+            try:
+                yield
+            finally:
+                watchdog.cancel()
+
+    async def _expire_when_stalled(self, timeout: asyncio.Timeout, seconds: float) -> None:
+        delivered = None
+        while delivered != self.delivered_bytes:
+            delivered = self.delivered_bytes
+            await asyncio.sleep(seconds)
+        timeout.reschedule(asyncio.get_running_loop().time())
 
     async def receive(self, bytes_max: int) -> bytes:
         """Return the next frame.
@@ -23,7 +50,11 @@ class Wire:
         size = int.from_bytes(await self.read(LENGTH_BYTES))
         if size > bytes_max:
             raise BadFrame(f"a frame of {size} bytes exceeds the limit of {bytes_max}")
-        return await self.read(size)
+
+        self.is_in_frame = True
+        frame = await self.read(size)
+        self.is_in_frame = False
+        return frame
 
     async def read(self, size: int) -> bytes:
         """Return the next `size` bytes. Raises OSError if the connection ends."""

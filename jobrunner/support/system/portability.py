@@ -8,6 +8,7 @@ The fallback needs only POSIX and psutil. It is used on other systems, and on Li
     processes and their memory  /proc               psutil
     container limits            cgroups             none
     the user of a TCP peer      sock_diag           unknown
+    bytes that a socket moved   TCP_INFO            unknown
 
 Apple's system libraries can crash in a child that was forked after their first use. The fallback therefore forks only
 processes that `start_process` started and that have run no user code, like multiprocessing's "forkserver" method.
@@ -68,6 +69,7 @@ _M_MMAP_THRESHOLD = -3
 _HEAP_LARGEST_BYTES = 32 << 20
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_TCP_BYTE_COUNTS = struct.Struct("=120xQQ")  # tcpi_bytes_acked and tcpi_bytes_received in `struct tcp_info`.
 _PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
 _CHILD_POLL_S = 0.01
 
@@ -767,3 +769,13 @@ def _find_socket(*, local: SocketAddress, peer: SocketAddress) -> _SocketOwner |
     # An error message repeats the request, so it is long enough too.
     kind, uid, inode = _DIAG_RESPONSE.unpack(response)
     return _SocketOwner(uid, inode) if kind == _SOCK_DIAG_BY_FAMILY else None
+
+
+def delivered_bytes(connection: socket.socket) -> int:
+    """Return how many bytes a TCP connection has received, or had acknowledged. Return 0 if that is unknown."""
+    if LINUX:
+        # The socket may be closed, and an old kernel has fewer fields.
+        with contextlib.suppress(OSError, ValueError, struct.error):
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTE_COUNTS.size)
+            return int(sum(_TCP_BYTE_COUNTS.unpack(info)))
+    return 0

@@ -186,6 +186,7 @@ class Agent:
             role="worker",
             identity=self._directory.uuid,
             name=f"worker-{config.name}",
+            number=config.name,
             decode=self._decoder.decode,
             on_push=self._on_push,
             settings=self._settings,
@@ -539,7 +540,7 @@ class Agent:
         Only a few jobs may do this at a time. On failure, the first attempt retries and reports the error.
         """
         with contextlib.suppress(ImportFailure, JobrunnerError, OSError):
-            await self._artifacts.blob(plan.code)
+            await self._artifacts.blob(plan.code, size=plan.code_bytes)
             is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has since finished.
             if is_known and len(self._idle_jobs()) < _IDLE_JOBS_MAX:
                 await self._import_modules(start, plan)
@@ -549,7 +550,7 @@ class Agent:
 
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job = start.attempt.job
-        code = await self._artifacts.blob(plan.code)
+        code = await self._artifacts.blob(plan.code, size=plan.code_bytes)
         for blob in plan.large_blobs.values():
             await self._artifacts.large_blob(job, blob)
 

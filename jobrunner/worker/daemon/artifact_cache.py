@@ -20,6 +20,7 @@ import msgspec
 from jobrunner.data.storage.record_files import verified_record
 from jobrunner.engine.planner.plan import JobPlan, decode_plan
 from jobrunner.engine.runtime.ipc import EncodedOutputs
+from jobrunner.protocol.client import SMALL_BLOB_BYTES
 from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.transfer import BlobId, link_copy
@@ -141,8 +142,9 @@ class ArtifactCache:
             if not part.more:
                 return verified_record(bytes(stored))
 
-    async def blob(self, blob: Hash) -> str:
-        return await self._get_or_fetch(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
+    async def blob(self, blob: Hash, *, size: int = 0) -> str:
+        """Return the path of a blob from the replicated log. `size` is 0 if it is unknown."""
+        return await self._get_or_fetch(self._files, ("blob", blob), lambda: self._fetch_blob(blob, size))
 
     def cached_outputs(self, start: Start) -> tuple[EncodedOutputs, ...] | None:
         try:
@@ -199,9 +201,11 @@ class ArtifactCache:
         self._locations = {key: locations for key, locations in self._locations.items() if key[0] != job}
         return sorted(candidates - used_blobs)
 
-    async def _fetch_blob(self, blob: Hash) -> str:
+    async def _fetch_blob(self, blob: Hash, size: int) -> str:
+        # A small blob comes with its job, which a follower may not have applied yet.
+        is_small = size <= SMALL_BLOB_BYTES
         async with self._fetch_semaphore:
-            data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
+            data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max, leader_first=is_small)
         return store_blob(self._directory, blob, data)
 
     async def _fetch_large(self, blob: BlobId) -> str:

@@ -70,7 +70,7 @@ _CHANGEABLE_ROLES = {"map function", "reduce function", *_COMBINING_ROLES}
 _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
     "outputs", "output_settings", "attempt", "storage", "large_blobs", "resume", "merge_files",
-    "has_requirements", "has_timeouts", "library_key",
+    "has_requirements", "has_timeouts", "library_key", "code_bytes",
     "listing", "own_split", "executes_locally",
 }  # fmt: skip
 _STAGE_IGNORED = {

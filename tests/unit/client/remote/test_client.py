@@ -50,7 +50,7 @@ def masters() -> FakeMasters:
 @pytest.fixture
 def client(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client that uploads even a small job's blobs separately."""
-    monkeypatch.setattr("jobrunner.client.remote.upload._SMALL_BLOB_BYTES", 256)
+    monkeypatch.setattr("jobrunner.client.remote.upload.SMALL_BLOB_BYTES", 256)
     with client_over(masters) as client:
         yield client
 

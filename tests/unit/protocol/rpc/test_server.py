@@ -332,7 +332,7 @@ def test_fetch_distinguishes_refusals_from_transient_errors() -> None:
             error = await outcome(fetch(session, address, f"/blobs/{name}", bytes_max=10, timeout_s=60))
             assert type(error) is kind
         assert "larger" in str(await outcome(fetch(session, address, "/blobs/x", bytes_max=99_999, timeout_s=60)))
-        assert "longer" in str(await outcome(fetch(session, address, "/blobs/slow", bytes_max=9, timeout_s=0.05)))
+        assert "stalled" in str(await outcome(fetch(session, address, "/blobs/slow", bytes_max=9, timeout_s=0.05)))
         assert isinstance(await outcome(fetch(stranger, address, "/blobs/x", bytes_max=9, timeout_s=60)), Denied)
         await server.stop()
         assert type(await outcome(fetch(session, address, "/blobs/x", bytes_max=9, timeout_s=60))) is ClusterUnavailable
