@@ -15,6 +15,7 @@ class SlotCount(Message, frozen=True):
     """The total slots of all live workers that are not draining, or the slots that an elastic cluster may get."""
 
     count: int
+    spans_hosts: bool = True  # False if all of those workers are known to run on one machine.
 
 
 class NewTemporaryUrl(Message, frozen=True):

@@ -60,8 +60,11 @@ def prepare_on_ray(request: JobRequest, settings: Settings, cluster: "EmbeddedCl
     """Like `prepare_embedded`, for workers on Ray. Also raises ClusterUnavailable."""
     assert cluster.ray_workers is not None
     slots = cluster.ray_workers.scaler.planned_slots()
+    stores = partial(_work_on_ray, cluster)
     with unless_repeated(request, settings):
-        return prepare(request, settings, slots=lambda: slots, stores=partial(_work_on_ray, cluster))
+        return prepare(
+            request, settings, slots=lambda: slots.count, spans_hosts=lambda: slots.spans_hosts, stores=stores
+        )
 
 
 def _work_on_ray(cluster: "EmbeddedCluster", user: str, output: str) -> ClusterStores:

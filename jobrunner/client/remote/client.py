@@ -298,7 +298,7 @@ class Client:
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""
-        return self._cluster.slots()
+        return self._cluster.slots().count
 
     # --- locks and the key-value store -------------------------------------------------------------------------------
 

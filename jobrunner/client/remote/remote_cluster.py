@@ -63,8 +63,8 @@ class RemoteCluster:
         pages = fetch_cluster_info(lambda request: self.connection.request(request, ClusterInfo), stale=stale)
         return self.connection.run(pages)
 
-    def slots(self) -> int:
-        return self.connection.call(GetSlots(), SlotCount).count
+    def slots(self) -> SlotCount:
+        return self.connection.call(GetSlots(), SlotCount)
 
     def work_stores(self, user: str, output: str) -> "ClusterStores":
         """Return the workers' stores of finished work, and when `user`'s last job to commit `output` was submitted."""

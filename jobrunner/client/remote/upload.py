@@ -6,6 +6,7 @@ submit ─┬─ submission.prepare ──► BuiltJob
 
 import io
 import logging
+from functools import cache
 from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
@@ -74,10 +75,16 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
     if running := _find_running(cluster, request):
         return running
 
+    slots = cache(cluster.slots)
     try:
         with unless_repeated(request, cluster.settings, is_active):
             built = prepare(
-                request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster.work_stores
+                request,
+                cluster.settings,
+                slots=lambda: slots().count,
+                one_host=one_host,
+                spans_hosts=lambda: slots().spans_hosts,
+                stores=cluster.work_stores,
             )
     except IdleRun as idle:
         # There is nothing to do, so the masters only record the run.

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_SMALL_INPUT_BYTES = 1 << 20
+
 
 @planning_lock()
 @traffic.planning()
@@ -59,6 +61,7 @@ def prepare(
     *,
     slots: Callable[[], int],
     one_host: bool = False,
+    spans_hosts: Callable[[], bool] = lambda: True,
     in_place: bool = False,
     stores: "Callable[[str, str], ClusterStores] | None" = None,
     target: "OutputTarget | None" = None,
@@ -66,7 +69,8 @@ def prepare(
     """Check a run's output, list its input, pack its code and plan it.
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
-    workers run on this machine. `stores` returns the cluster's stores of finished work for a user and an output.
+    workers run on this machine. Otherwise `spans_hosts` tells whether they may run on several.
+    `stores` returns the cluster's stores of finished work for a user and an output.
     A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the user's Python packages
     where they are on this machine, so their files are not shipped.
 
@@ -98,6 +102,10 @@ def prepare(
     shuffle = choose_shuffle(request, settings, division, resumption, bundle=code.bundle, slots=planned_slots)
     has_own_reducers = request.graph.has_reduce and in_place and not is_local
     shuffle = with_known_memory(shuffle, settings, slots, one_host=one_host, shares_settings=has_own_reducers)
+    if not one_host:
+        # Asking costs a round trip, which is more than a small job could save.
+        is_small = 0 <= division.bytes < _SMALL_INPUT_BYTES
+        shuffle = msgspec.structs.replace(shuffle, spans_hosts=is_small or spans_hosts())
 
     # 7. Build the plan for the workers.
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffle))

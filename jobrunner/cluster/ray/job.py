@@ -24,6 +24,7 @@ from jobrunner.cluster.ray.placement import (
     check_section,
     with_resolved_bind,
 )
+from jobrunner.protocol.cluster import SlotCount
 from jobrunner.support.errors import JobrunnerError, error_from_wire
 from jobrunner.support.settings.structs import Settings
 
@@ -75,10 +76,12 @@ class _ScalerInProcess:
         """False after `ray.shutdown()`, and if Ray has reused this process for a task in another placement group."""
         return connection_id() == self._scaler.connection and CallerGroup.current() == self._group
 
-    def planned_slots(self) -> int:
+    def planned_slots(self) -> SlotCount:
         from jobrunner.cluster.ray.scaler import planned_slots
 
-        return planned_slots(self._cluster.settings(), import_ray().cluster_resources().get("CPU", 0))
+        cpus = [node["Resources"].get("CPU", 0) for node in import_ray().nodes() if node["Alive"]]
+        is_one_node = len(cpus) == 1 and cpus[0] > 0
+        return SlotCount(planned_slots(self._cluster.settings(), sum(cpus)), spans_hosts=not is_one_node)
 
     def save_logs(self) -> None:
         """Copy the workers' logs to the cluster's directory."""
@@ -116,14 +119,14 @@ class _ScalerInChild:
     def is_alive(self) -> bool:
         return self._child.poll() is None
 
-    def planned_slots(self) -> int:
+    def planned_slots(self) -> SlotCount:
         """Wait until the child has connected to Ray. Raises SpecError or ClusterUnavailable."""
         assert self._child.stdout is not None
         self._response = self._response or self._child.stdout.readline().strip()
-        if not self._response.isdecimal():
+        if not self._response.startswith("{"):
             kind, _, message = self._response.partition(" ")
             raise error_from_wire(kind, message or "the driver for Ray has exited", {})
-        return int(self._response)
+        return msgspec.json.decode(self._response, type=SlotCount)
 
     def save_logs(self) -> None:
         assert self._child.stdin is not None and self._child.stdout is not None
@@ -146,7 +149,7 @@ def _serve_as_driver(directory: str, address: str) -> None:
     except JobrunnerError as error:
         os.write(response_fd, f"{type(error).__name__} {error}\n".encode())
         return
-    os.write(response_fd, f"{scaler.planned_slots()}\n".encode())
+    os.write(response_fd, msgspec.json.encode(scaler.planned_slots()) + b"\n")
     while sys.stdin.readline() == _SAVE_LOGS:
         scaler.save_logs()
         os.write(response_fd, b"\n")

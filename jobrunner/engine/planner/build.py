@@ -55,6 +55,9 @@ if TYPE_CHECKING:
 # With this much memory per input byte, map output stays in the page cache.
 _IN_MEMORY_FACTOR = 4
 
+# A job with more stages is a loop, whose rounds together store many times its input.
+_UNCOMPRESSED_STAGES_MAX = 50
+
 # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PEAK_MEMORY_FACTOR = 8
 
@@ -102,6 +105,7 @@ class ShuffleParameters(msgspec.Struct, frozen=True):
         None  # The encoded key ranges of the stage for which the submitter samples the input.
     )
     host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
+    spans_hosts: bool = False  # Map output may have to cross a network.
     slots: int = 0  # The slots that coalesced stages should fill, or 0 if that is unknown.
     slot_bytes: int = 0  # The memory of a task that requests none, or 0 if that is unknown.
 
@@ -460,10 +464,7 @@ class _StagePlanner:
         self, reducers: int, *, sort_values: bool = False, range_bounds: list[bytes] | None = None
     ) -> ShufflePlan:
         section = self._settings.shuffle
-        compression = section.compression
-        # Compression does not pay off for rows that reach neither a disk nor a network.
-        if compression == "auto":
-            compression = "none" if self._is_in_memory else "lz4"
+        compression = self._automatic_compression() if section.compression == "auto" else section.compression
         resolved: dict[str, Any] = asdict(section) | {
             "buffer_bytes_max": self._buffer_bytes,
             "fetch_bytes_max": _capped_buffer(FETCH_BYTES_MAX, self._memory_bytes),
@@ -471,6 +472,13 @@ class _StagePlanner:
             "compression": compression,
         }
         return ShufflePlan(reducers=reducers, sort_values=sort_values, range_bounds=range_bounds, **resolved)
+
+    def _automatic_compression(self) -> str:
+        if self._shuffling.spans_hosts:
+            return "zstd"
+        # Compression does not pay off for rows that reach neither a disk nor a network.
+        is_loop = len(self._graph.stages) > _UNCOMPRESSED_STAGES_MAX
+        return "none" if self._is_in_memory and not is_loop else "lz4"
 
 
 def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:

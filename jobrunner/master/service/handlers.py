@@ -253,7 +253,9 @@ class RequestDispatcher:
         if planned_slots := self._master.require_leader().scaling.planned_slots:  # Set by the autoscaler.
             return SlotCount(planned_slots)
         sessions = self._master.state.sessions
-        return SlotCount(sum(worker.slots for worker in sessions.live.values() if not sessions.is_draining(worker)))
+        workers = [worker for worker in sessions.live.values() if not sessions.is_draining(worker)]
+        machines = {worker.place.machine for worker in workers}
+        return SlotCount(sum(worker.slots for worker in workers), spans_hosts=len(machines) != 1)
 
     async def _scale_workers(self, message: ScaleWorkers) -> SlotDemand:
         self._master.require_leader().on_scaling(message, self._master.now())

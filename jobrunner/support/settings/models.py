@@ -171,7 +171,7 @@ class ShuffleSection(Section):
     )
     compression: Literal["auto", "lz4", "zstd", "none"] = Field(
         default="auto",
-        description="block file compression; auto: none if all workers share one machine and the files fit in its "
+        description="block file compression; auto: zstd between hosts; on one machine, none if the files fit in its "
         "memory, else lz4",
     )
     coalesce_bytes: int = Field(

@@ -8,6 +8,9 @@
 
 Every section of a body can be appended to the same section of another. Copying bytes is therefore enough to cut a batch
 into many small frames, or to join them into one batch. No Arrow or NumPy call is needed for each frame.
+
+Before zstd, the bytes of each fixed-width section are transposed: the first byte of every value, then the second, and
+so on, as in Parquet's BYTE_STREAM_SPLIT. Such a body ends with a list of those sections.
 """
 
 import struct
@@ -29,6 +32,7 @@ HEADER = struct.Struct("<B?HIII")
 LAYOUTS_MAX = 1 << 16
 
 _CODEC_NUMBERS = {"none": 0, "lz4": 1, "zstd": 2}
+_ZSTD = _CODEC_NUMBERS["zstd"]
 _ARROW_CODECS = {1: "lz4_raw", 2: "zstd"}
 _FRAME_BYTES_MAX = (1 << 32) - 1
 
@@ -39,6 +43,10 @@ _COMPRESSED_BYTES_MAX = 3 << 29  # The input of LZ4 must be smaller than 2 GiB.
 
 # A smaller body is compressed without first testing a sample.
 _LARGE_BODY_BYTES = 1 << 18
+
+# Transposing fewer rows gains too little.
+_TRANSPOSED_ROWS_MIN = 64
+_TRANSPOSED_WIDTHS = (2, 4, 8, 16)
 
 _SAMPLE_BYTES = 1 << 14
 _LENGTH_BYTES = 4
@@ -69,6 +77,8 @@ class Frame(msgspec.Struct, frozen=True):
         """Return the uncompressed body."""
         if not self.header.codec:
             return self.stored
+        if self.header.codec == _ZSTD:
+            return _decompress_transposed(self.stored, self.header)
         return memoryview(_codec(self.header.codec).decompress(self.stored, self.header.size))
 
 
@@ -154,7 +164,7 @@ def encode_frame(
         raise TaskError(f"cannot shuffle a batch of {size} bytes whose {rows} rows cannot be divided: 4 GiB at most")
     codec = _CODEC_NUMBERS[compression]
     if codec and _is_worth_compressing(pieces, size, codec):
-        compressed = _codec(codec).compress(b"".join(pieces))
+        compressed = _compress_transposed(pieces, rows) if codec == _ZSTD else _codec(codec).compress(b"".join(pieces))
         if len(compressed) < size:
             return [HEADER.pack(codec, has_nulls, layout, rows, len(compressed), size), memoryview(compressed)]
 
@@ -168,7 +178,8 @@ def _is_worth_compressing(pieces: list[memoryview], size: int, codec: int) -> bo
     """For a large body, estimate from samples whether compression saves 20%, the minimum that is worth the CPU time."""
     if not _COMPRESSED_BYTES_MIN <= size <= _COMPRESSED_BYTES_MAX:
         return False
-    if size < max(_LARGE_BODY_BYTES, len(pieces) * _SAMPLE_BYTES):
+    # zstd is for networks, where any saving counts.
+    if codec == _ZSTD or size < max(_LARGE_BODY_BYTES, len(pieces) * _SAMPLE_BYTES):
         return True
     estimate = 0
     for piece in filter(len, pieces):
@@ -176,6 +187,37 @@ def _is_worth_compressing(pieces: list[memoryview], size: int, codec: int) -> bo
         sample = piece[middle : middle + _SAMPLE_BYTES]
         estimate += len(piece) * len(_codec(codec).compress(sample)) // len(sample)
     return estimate * 5 < size * 4
+
+
+def _compress_transposed(pieces: list[memoryview], rows: int) -> bytes:
+    """Return the zstd frames of a body, and then the start and width of each transposed section, and their number."""
+    parts = []
+    sections = []
+    start = 0
+    for piece in pieces:
+        width, rest = divmod(len(piece), max(1, rows))
+        if rows >= _TRANSPOSED_ROWS_MIN and width in _TRANSPOSED_WIDTHS and not rest:
+            sections += [start, width]
+            parts.append(np.frombuffer(piece, np.uint8).reshape(rows, width).T.tobytes())
+        else:
+            parts.append(piece.tobytes())
+        start += len(piece)
+
+    compressed: bytes = _codec(_ZSTD).compress(b"".join(parts), asbytes=True)
+    return compressed + np.array([*sections, len(sections)], "<u4").tobytes()
+
+
+def _decompress_transposed(stored: memoryview, header: FrameHeader) -> memoryview:
+    count = int.from_bytes(stored[-_LENGTH_BYTES:], "little")
+    end = len(stored) - (count + 1) * _LENGTH_BYTES
+    sections = np.frombuffer(stored, "<u4", count, offset=end).reshape(-1, 2)
+
+    decompressed = _codec(_ZSTD).decompress(stored[:end], header.size)
+    body = np.frombuffer(decompressed, np.uint8)
+    for start, width in sections.tolist():
+        planes = body[start : start + width * header.rows]
+        planes[:] = planes.reshape(width, header.rows).T.ravel()
+    return memoryview(decompressed)
 
 
 @cache
