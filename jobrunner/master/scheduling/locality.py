@@ -5,7 +5,7 @@
 - A map that reads the job's input prefers the hosts of its split (see `DataLocalMaps`).
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from heapq import heapify, heappop, heapreplace
 
 from jobrunner.master.apply.access import allows, later_requirements_may_differ, same_requirement_until
@@ -18,7 +18,7 @@ from jobrunner.master.scheduling.capacity import (
 from jobrunner.master.scheduling.placement_rule import is_retry
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import task_resource_request
+from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.locations import SplitLocations, host_keys
@@ -27,6 +27,11 @@ from jobrunner.support.spec.plan_values import DataHost
 
 # Locality is ignored above this many outputs, which are widely spread and expensive to scan.
 _OUTPUTS_MAX = 10_000
+
+# A task that reads one stored output of at least this size waits for a slot on the worker that has it, until another
+# slot has been idle for _WAIT_S. Source: Zaharia et al., Delay Scheduling, EuroSys 2010.
+_LARGE_OUTPUT_BYTES = 1 << 18
+_WAIT_S = 3.0
 
 _Sources = tuple[JobId, tuple[StageName, ...]]  # The stages that shuffle into a task.
 
@@ -37,6 +42,7 @@ class InputLocator:
     def __init__(self) -> None:
         self._holders: dict[_Sources, tuple[int, SessionId]] = {}  # (sum of the sources' versions, nearest worker)
         self._hosts = HostDirectory()
+        self._idle_since: dict[tuple[JobId, StageName], float] = {}  # Since when a stage has left a slot idle.
 
     def hosts(self, state: MasterState) -> "HostDirectory":
         self._hosts.refresh(state)
@@ -60,6 +66,25 @@ class InputLocator:
             holder = _worker_with_most_output(sources)
             self._holders[key] = current_version, holder
         return holder
+
+    def should_wait(self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, now: float) -> bool:
+        """Return whether a task should run only on its `nearest` worker, because its input would have to be sent."""
+        inlet = stage.index.inlet
+        # An expensive function takes much longer than the transfer of its input.
+        if inlet is None or stage.spec.is_expensive or not self.hosts(state).has_several:
+            return False
+        if now - self._idle_since.get((job.submit.job, stage.spec.name), now) >= _WAIT_S:
+            return False
+
+        producer = job.stages[inlet.producer]
+        holder = state.sessions.live.get(SessionId(producer.owner[partition]))
+        if holder is None or state.sessions.is_draining(holder) or producer.bytes[partition] < _LARGE_OUTPUT_BYTES:
+            return False
+        return slots_for(stage.spec.resources, (holder.slots, holder.capacity)) > 0
+
+    def note_idle_slots(self, stages: Iterable[tuple[JobId, StageName]], now: float) -> None:
+        """Record the stages whose waiting tasks have left a slot idle in this tick."""
+        self._idle_since = {stage: self._idle_since.get(stage, now) for stage in stages}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         self._holders = {key: holder for key, holder in self._holders.items() if key[0] in jobs}
@@ -125,6 +150,7 @@ class HostDirectory:
     """A leader-local index of the workers and open maps on each host."""
 
     def __init__(self) -> None:
+        self.has_several = False  # The live workers are on more than one host.
         self._version = -1
         self._keys: dict[SessionId, list[str]] = {}
         self._workers: dict[str, list[SessionId]] = {}  # By normalized host name or address.
@@ -135,6 +161,7 @@ class HostDirectory:
         if self._version == state.assigned.sessions_version:
             return
         self._version = state.assigned.sessions_version
+        self.has_several = len({session.place.machine for session in state.sessions.live.values()}) > 1
         self._workers = {}
         self._keys = {id: self._keys.get(id) or host_keys_of(session) for id, session in state.sessions.live.items()}
         for id, keys in self._keys.items():

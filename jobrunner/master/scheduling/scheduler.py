@@ -8,12 +8,12 @@
 - A job is set up only when workers will soon have capacity for it, because they then import its modules. Until then it
   waits on the masters, at no cost.
 - Commit tasks (such as setup and publication) need no slot, so a job can be published while others fill the cluster.
-- A task prefers the worker that stores most of its input, but no slot is left idle for the sake of locality.
+- A task prefers the worker that stores most of its input. If that is one large output, it briefly waits for it.
 - Copies of a draining worker's output need no slot either, so that they finish before the worker is gone.
 - For every task, placement_rule.py says which workers it must stay away from.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from heapq import heapify, heapreplace
 from itertools import islice
 from math import inf
@@ -119,6 +119,7 @@ class Placer:
         self._commit_workers: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
         self._with_short_attempt: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
         self._placements_seen = 0  # Placements already scanned by `_has_short_attempt`.
+        self._waiting_stages: set[tuple[JobId, StageName]] = set()  # Some of their tasks wait for a certain worker.
         self.placements: list[Placement] = []
         self.waiting_job: JobRecord | None = None  # The job that is next in order but found no free slot.
 
@@ -131,6 +132,7 @@ class Placer:
         if self._pending_work.open:
             self._place_copies()
             self._place_tasks()
+        self._locator.note_idle_slots(self._waiting_stages if self._capacity.free else (), self._now)
         self._place_setups()
         return self.placements
 
@@ -293,6 +295,10 @@ class Placer:
                 continue
 
             nearest = (self._locator.nearest(job, stage, partition),) if stage.spec.edges else ()
+            if self._waits_for_holder(job, stage, partition, nearest):
+                tasks.skipped += 1
+                continue
+
             choice = self.fitting.take_for_task(
                 job, stage, partition, candidates=candidates, slots_max=slots_max, preferred=nearest
             )
@@ -317,6 +323,19 @@ class Placer:
                 tasks.put_back()
                 break
         return 0
+
+    def _waits_for_holder(
+        self, job: JobRecord, stage: StageRecord, partition: int, nearest: Sequence[SessionId]
+    ) -> bool:
+        """Return whether a task waits for the busy worker that stores its input."""
+        if not nearest or nearest[0] in self._capacity.free:
+            return False
+        if not self._locator.should_wait(self._state, job, stage, partition, self._now):
+            return False
+        if nearest[0] in self._rule.excluded(job, stage, partition):
+            return False
+        self._waiting_stages.add((job.submit.job, stage.spec.name))
+        return True
 
     def _place_map(
         self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoadedWorkers | None, slots_max: float

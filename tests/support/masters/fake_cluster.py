@@ -84,8 +84,10 @@ class FakeCluster:
             raise result
         return result
 
-    def register(self, name: int, slots: int = 2, process: str = "p", capacity: Capacity = Capacity()) -> SessionId:
-        id = self.propose(RegisterSession(f"dir{name}", process, name, f"w{name}", 1, HOST, slots, capacity))
+    def register(
+        self, name: int, slots: int = 2, process: str = "p", capacity: Capacity = Capacity(), host: HostInfo = HOST
+    ) -> SessionId:
+        id = self.propose(RegisterSession(f"dir{name}", process, name, f"w{name}", 1, host, slots, capacity))
         assert isinstance(id, int)
         self.held.setdefault(SessionId(id), {})
         self.sequence[SessionId(id)] = 0

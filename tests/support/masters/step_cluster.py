@@ -22,9 +22,9 @@ STAGES = [
 class Chain(FakeCluster):
     """Two workers with a slot for every task. A task's output digest is derived from its input."""
 
-    def __init__(self, stages: list[StageSpec] = STAGES) -> None:
+    def __init__(self, stages: list[StageSpec] = STAGES, *, workers: int = 2) -> None:
         super().__init__()
-        self.sessions = [self.register(number, slots=4) for number in range(2)]
+        self.sessions = [self.register(number, slots=4) for number in range(workers)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1)
