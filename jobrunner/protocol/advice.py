@@ -5,6 +5,7 @@
 A rule is a pure function. It gives its advice a weight: the estimated share of the job's time that the problem costs.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from statistics import median
 
@@ -45,6 +46,12 @@ _SKEWED_STAGE_SHARE_MIN = 0.2
 
 _FETCH_SHARE_MAX = 0.15
 
+# Concurrent transfers make equal links differ by less than this.
+_SLOW_LINK_FACTOR = 5
+
+# Between two workers, either may have the slow link.
+_COMPARED_LINKS_MIN = 3
+
 
 class TimelineAttempt(msgspec.Struct, frozen=True, gc=False):
     """An attempt on the timeline. `began_ms` is relative to job submission, and `ran_ms` is the run time so far."""
@@ -84,6 +91,9 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     slots: int = 0  # The number of slots in the cluster.
     is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
     uneven_stages: Sequence[UnevenStage] = ()
+    # By worker, its fastest transfer of map output, in bytes per second.
+    send_rates: Mapping[int, int] = {}
+    receive_rates: Mapping[int, int] = {}
 
 
 _Finding = tuple[float, Advice]  # The weight and the advice.
@@ -236,15 +246,41 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
 
 
 def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
-    fetch = status.phases.get(TaskKind.REDUCE, {}).get("fetch")
-    if fetch is None:
-        return None
-    share = fetch.seconds / (_task_seconds(status) or 1)
+    transfers = [phases["network"] for phases in status.phases.values() if "network" in phases]
+    share = sum(transfer.seconds for transfer in transfers) / (_task_seconds(status) or 1)
     if share <= _FETCH_SHARE_MAX:
         return None
-    finding = f"Reduce tasks waited for map output during {share:.0%} of all task time."
-    remedy = _shuffle_remedy(status.stages, status.stages) + "One of the workers may serve its map output slowly."
+
+    megabytes = sum(transfer.bytes or 0 for transfer in transfers) / 1e6
+    finding = f"The network is the limit: tasks waited for {megabytes:,.1f} MB during {share:.0%} of all task time."
+    if slow_link := _slow_link(timeline):
+        worker, description = slow_link
+        return share, Advice(
+            kind="slow_link",
+            finding=f"{finding} {description}",
+            remedy="Check its link. To drain it:",
+            command=f"jobrunner workers drain {worker}",
+            worker=worker,
+        )
+
+    remedy = _shuffle_remedy(status.stages, status.stages) + "Drop unneeded rows and columns before they are shuffled."
     return share, Advice(kind="slow_fetch", finding=finding, remedy=remedy)
+
+
+def _slow_link(timeline: Timeline) -> tuple[int, str] | None:
+    """Return the worker whose link is far slower than the others, and a sentence about it."""
+    factors = Counter[int]()
+    descriptions = {}
+    for verb, rates in (("sends", timeline.send_rates), ("receives", timeline.receive_rates)):
+        if len(rates) < _COMPARED_LINKS_MIN:
+            continue
+        worker = min(rates, key=rates.__getitem__)
+        usual_rate = median(rate for other, rate in rates.items() if other != worker)
+        if (factor := int(usual_rate / max(1, rates[worker]))) >= _SLOW_LINK_FACTOR:
+            factors[worker] += factor
+            speeds = f"{rates[worker] * 8e-6:,.1f} Mbit/s, and the others {usual_rate * 8e-6:,.1f}"
+            descriptions[worker] = f"Worker {worker} {verb} at most {speeds}."
+    return next(((worker, descriptions[worker]) for worker, _ in factors.most_common()), None)
 
 
 # --- the number of tasks ---------------------------------------------------------------------------------------------

@@ -246,7 +246,7 @@ class Advice(Value, frozen=True):
 
     kind: Literal[
         "slow_function", "skew", "slow_fetch", "idle_slots", "tiny_tasks", "slow_worker", "repeated_work", "pause",
-        "installation", "uneven_calls",
+        "installation", "uneven_calls", "slow_link",
     ]  # fmt: skip
     finding: str
     remedy: str

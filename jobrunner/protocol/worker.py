@@ -54,6 +54,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     waits: bool = False  # It waits for map output, or is queued while another local attempt of its stage does.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
     delay: str = ""  # The wait reason, if remote storage or a package installation is delaying the attempt.
+    is_receiving: bool = False  # It waits for the network to deliver its input.
 
 
 class WorkerHeartbeat(Message, frozen=True):

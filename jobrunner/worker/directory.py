@@ -4,6 +4,7 @@
     worker-N/blobs/<hash>            plans, code and large blobs, verified against their hash
     worker-N/responses/<job>/...     long lists of map output locations and of winning attempts, for slots to read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
+    worker-N/scratch/<job>/broadcasts/   shared by the slots; deleted when a later stage fetches another
     worker-N/tmp/1/                  per slot; TMPDIR of its isolated functions, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
     worker-N/finished/...            finished work: task output kept for resuming a job; see `engine/resume`

@@ -358,7 +358,9 @@ class _RecordedAttempt(OutputObserver):
         names = [records.stored_name(resume.run, result.token, number=number) for number in range(len(paths))]
 
         # These notes describe the attempt, not its result.
-        notes = replace(result.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
+        notes = replace(
+            result.notes, phase_us={}, phase_bytes={}, fetch_rates={}, functions=(), warnings=(), is_reused=False
+        )
         with_existing_files = replace(
             record,
             run=resume.run,

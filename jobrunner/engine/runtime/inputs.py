@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
-from itertools import chain
+from itertools import chain, dropwhile
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -31,6 +31,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
 from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun
 from jobrunner.engine.shuffle.kernels.columns import plain_columns
+from jobrunner.engine.shuffle.reduce_side.broadcasts import fetch_broadcast
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker, PartitionFetch, fetch_runs
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import stopwatch
@@ -247,7 +248,10 @@ def fetch_input(
             tracker=tracker,
             open_copy=open_copy,
         )
-        fetched = fetch_runs(fetch, maps)
+        if edge.is_broadcast:
+            fetched = fetch_broadcast(fetch, maps, needed=partial(_needed_broadcasts, plan, stage.name))
+        else:
+            fetched = fetch_runs(fetch, maps)
         digests.append(fetched.input_digest)
         fetched_bytes += fetched.bytes
 
@@ -265,6 +269,12 @@ def fetch_input(
     task.cache = stage_cache(task.job, task.stage, broadcast_digests)  # Holds values built from the broadcasts.
     stopwatch.add_bytes("fetch", fetched_bytes)
     return FetchedInput(runs, stored, combine_digests(digests))
+
+
+def _needed_broadcasts(plan: JobPlan, name: str) -> set[str]:
+    """Return the stages whose output this stage or a later one reads. Stages run in about the order of the plan."""
+    later_stages = dropwhile(lambda stage: stage.name != name, plan.stages)
+    return {edge.source for stage in later_stages for edge in stage.edges}
 
 
 def _partitions_and_maps(edge: EdgeInput, default_partition: int) -> tuple[range, range | None]:

@@ -8,7 +8,8 @@ of their frame, so frames and descriptors arrive in the same order.
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, LibrariesImported, ChildForked,
                             ChildExited
-    agent ◄── slot:         ProgressMade, StoreDelayed, InputStalled, InputWanted, CallsWanted, AttemptFinished
+    agent ◄── slot:         ProgressMade, StoreDelayed, InputArriving, InputStalled, InputWanted, CallsWanted,
+                            AttemptFinished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -223,6 +224,13 @@ class ProgressMade(IpcMessage, frozen=True):
     token: Token
 
 
+class InputArriving(IpcMessage, frozen=True):
+    """The attempt has waited another `seconds` for data from other workers, and goes on waiting."""
+
+    token: Token
+    seconds: float
+
+
 class StoreDelayed(IpcMessage, frozen=True):
     """The attempt is waiting for a store. The message is repeated if it is still waiting after `seconds`."""
 
@@ -275,7 +283,7 @@ class AttemptFinished(IpcMessage, frozen=True):
 ForkServerRequest = StartForkServer | ForkSlot | ImportLibraries | ImportModules
 ToForkServer = AgentHello | ForkServerRequest | KillChild | WarnChild
 FromForkServer = InstallationBegun | ModulesImported | ImportFailed | LibrariesImported | ChildForked | ChildExited
-AttemptEvent = ProgressMade | StoreDelayed | InputStalled | InputWanted | CallsWanted | AttemptFinished
+AttemptEvent = ProgressMade | StoreDelayed | InputArriving | InputStalled | InputWanted | CallsWanted | AttemptFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
 
 encode = msgspec.msgpack.Encoder().encode

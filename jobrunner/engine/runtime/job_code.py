@@ -108,6 +108,7 @@ class StageCode(msgspec.Struct, frozen=True):
             result.notes,
             phase_us=stopwatch.spent_us(),
             phase_bytes=stopwatch.moved_bytes(),
+            fetch_rates=stopwatch.fetch_rates,
             functions=function_times.notes(),
             warnings=(*result.notes.warnings, *sorted(import_warnings)),
         )

@@ -3,6 +3,8 @@
     map      read ─ map (user code and buffering) ─ combine ─ sort ─ write ─ merge (of spills)
     reduce   fetch ─ reduce (merging runs, and user code) ─ sync
 
+Both may begin with "fetch", of which "network" is the wait for data from other workers.
+
 Phases switch per batch, never per record. There is one stopwatch per process, because a slot runs one attempt at a
 time; other threads do not use it. Timings are reported in the attempt's notes, and the masters sum them.
 """
@@ -14,6 +16,11 @@ from typing import TypeVar
 
 Batch = TypeVar("Batch")
 
+# The time of a smaller transfer is mostly latency.
+_TIMED_BYTES_MIN = 1 << 16
+
+_RATES_MAX = 8  # For each attempt.
+
 
 class Stopwatch:
     def __init__(self, clock: Callable[[], int] = time.perf_counter_ns) -> None:
@@ -22,11 +29,13 @@ class Stopwatch:
         self._phase_started_ns = 0
         self._spent_ns: dict[str, int] = {}
         self._bytes: dict[str, int] = {}
+        self.fetch_rates: dict[int, int] = {}  # See `AttemptNotes`.
 
     def begin(self, name: str) -> None:
         """Reset the stopwatch and start timing a new attempt in this phase."""
         self._spent_ns = {}
         self._bytes = {}
+        self.fetch_rates = {}
         self._phase = name
         self._phase_started_ns = self._clock()
 
@@ -42,6 +51,12 @@ class Stopwatch:
     def add_bytes(self, name: str, count: int) -> None:
         """Count bytes that a phase has read or written."""
         self._bytes[name] = self._bytes.get(name, 0) + count
+
+    def add_transfer(self, source: int, count: int, seconds: float) -> None:
+        """Count the bytes that were fetched from the worker with the session `source`."""
+        self.add_bytes("network", count)
+        if count >= _TIMED_BYTES_MIN and seconds and len(self.fetch_rates) < _RATES_MAX:
+            self.fetch_rates[source] = int(count / seconds)
 
     @property
     def read_bytes(self) -> int:

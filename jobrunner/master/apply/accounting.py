@@ -37,6 +37,10 @@ def add_to_tally(
     has_grown = job.tally.add(item, is_rerun=is_rerun)
     if has_grown and (error_text := counters_error(job.tally)):
         state.fail_job(job, JobError("counters", error_text, str(item.attempt.task)))
+    live = state.sessions.live
+    for sender, rate in item.notes.fetch_rates.items():
+        if sender in live and worker in live:
+            job.links.add(sender=live[SessionId(sender)].name, receiver=live[worker].name, rate=rate)
     if stage.spec.locations and not is_rerun:
         count_locality(state, job, stage, item.attempt.partition, worker)
     if error_text := job.tally.bad_records_error(job.submit.bad_records_max):

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
+from operator import itemgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -235,6 +236,28 @@ class TaskInput(msgspec.Struct, frozen=True):
         return None
 
 
+class LinkRates(msgspec.Struct, array_like=True):
+    """The fastest transfer of a job's map output from and to each worker, in bytes per second, by worker name.
+
+    Transfers share links, and each depends on two of them. So only the fastest shows what a worker's own link can do.
+    """
+
+    sent: dict[int, int] = {}
+    received: dict[int, int] = {}
+
+    def add(self, *, sender: int, receiver: int, rate: int) -> None:
+        self.sent[sender] = max(rate, self.sent.get(sender, 0))
+        self.received[receiver] = max(rate, self.received.get(receiver, 0))
+
+    def trimmed(self) -> "LinkRates":
+        """Return an even sample that includes the slowest workers, for a job that has ended."""
+        samples = []
+        for rates in (self.sent, self.received):
+            by_rate = sorted(rates.items(), key=itemgetter(1))
+            samples.append(dict(by_rate[:: len(by_rate) // LISTED_MAX + 1]))
+        return LinkRates(*samples)
+
+
 class JobRecord(msgspec.Struct, dict=True):
     """A job's state. `stages` run user functions; each of `commit_stages` is one task on the output directory."""
 
@@ -264,6 +287,7 @@ class JobRecord(msgspec.Struct, dict=True):
     report: RunReport | None = None  # Reported by the task that published the output.
     # The stages that have `has_increased_memory`, so that no query has to look for them among all stages.
     enlarged_stages: dict[StageName, None] = msgspec.field(default_factory=dict)
+    links: LinkRates = msgspec.field(default_factory=LinkRates)
 
     def __post_init__(self) -> None:
         if not self.stages:

@@ -610,6 +610,7 @@ class MasterState:
         # Keep the totals, and drop the counts of each task.
         job.tally = job.tally.without_ledger()
         job.exclusions = job.exclusions.trimmed()
+        job.links = job.links.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()
         for hash in job.submit.blobs:

@@ -26,7 +26,7 @@ from jobrunner.master.locks.table import PackedWinners
 from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, TaskLosses
+from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, LinkRates, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, TASK_COLUMNS, AssignedAttempt, StageRecord
 from jobrunner.protocol.balancing import PartitionSizes, Slice
@@ -108,6 +108,7 @@ class _JobImage(_Image, frozen=True):
     losses: TaskLosses
     report: RunReport | None
     enlarged_stages: dict[StageName, None]
+    links: LinkRates
 
 
 class _LockImage(_Image, frozen=True):

@@ -43,6 +43,8 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
         ],
         slots=sum(session.slots for session in state.sessions.live.values()),
         is_split_by_size=job.submit.is_split_by_size,
+        send_rates=job.links.sent,
+        receive_rates=job.links.received,
         uneven_stages=list(_uneven_stages(state, job, end_ms)),
     )
 

@@ -256,6 +256,14 @@ def _describe_lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[Se
     return ""
 
 
+def _describe_transfers(stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+    """Count the attempts that wait for data from other workers, or return "" if there is none."""
+    scanned = (running for running in islice(stage.running.values(), _SCANNED_MAX) if running.session in workers)
+    held = (workers[running.session].held.get(running.token) for running in scanned)
+    count = sum(attempt is not None and attempt.is_receiving for attempt in held)
+    return f" ({count} of them waiting for the network)" if count else ""
+
+
 def _describe_progress(job: JobRecord, resource: str, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     """Describe the progress of each stage. Open tasks are reported as waiting for `resource`."""
     parts = []
@@ -268,6 +276,7 @@ def _describe_progress(job: JobRecord, resource: str, workers: Mapping[SessionId
             parts.append(f"{stage.spec.name}: waiting for {' and '.join(incomplete)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
+        text += _describe_transfers(stage, workers)
         if stage.speculative:
             text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)"
         if stage.recomputes_deleted_output:

@@ -97,6 +97,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
 
     phase_us: dict[str, int] = {}  # The microseconds spent in each phase. See engine/shuffle/timing.py.
     phase_bytes: dict[str, int] = {}
+    fetch_rates: dict[int, int] = {}  # In bytes per second, by the session of some workers that it fetched from.
     install_us: int = 0  # How long its worker took to install the job's requirements.
     functions: tuple[FunctionTime, ...] = ()
     warnings: tuple[str, ...] = ()  # For the submitter.

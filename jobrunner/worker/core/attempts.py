@@ -208,6 +208,13 @@ class AttemptTable:
         if attempt is not None:
             attempt.progress_at = self._now or 0.0
 
+    def receiving(self, token: Token, *, seconds: float) -> None:
+        """Record time that an attempt has waited for the network. A speculative attempt would wait too."""
+        attempt = self._attempts.get(token)
+        if attempt is not None:
+            attempt.network_s += seconds
+            attempt.received_at = self._now
+
     def wait(self, token: Token) -> list[Action]:
         """Record that a running attempt waits for input. Until it resumes, it has no slot and no timeout."""
         attempt = self._attempts.get(token)

@@ -12,6 +12,9 @@ from jobrunner.support.ids import JobId, StageName, Token
 
 JobStage = tuple[JobId, StageName]
 
+# An attempt that is still waiting for the network says so more often than this.
+_RECEIVING_S = 1.0
+
 
 class AttemptPhase(StrEnum):
     PREPARING = "preparing"
@@ -32,6 +35,8 @@ class LocalAttempt(msgspec.Struct):
     delayed_until: float = 0.0
     waiting_since: float | None = None  # Set while it waits for input, and then for its slot.
     is_woken: bool = False  # Its input is available again, so it now waits only for a slot.
+    network_s: float = 0.0  # How long it has waited for data from other workers.
+    received_at: float | None = None  # When it last did.
     report: Ended | None = None
     run_us: int = 0
 
@@ -47,13 +52,14 @@ class LocalAttempt(msgspec.Struct):
         """Return the attempt's heartbeat entry. It counts as running until its report is acknowledged."""
         run_ms = 0
         if self.phase is AttemptPhase.RUNNING and not self.is_waiting:
-            run_ms = int(1000 * (now - self.started_at))
+            run_ms = int(1000 * max(0, now - self.started_at - self.network_s))
         waits = self.is_waiting or (self.phase is AttemptPhase.READY and self.stage in waiting_stages)
         return HeldAttempt(
             self.start.token,
             running=self.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED),
             waits=waits,
             run_ms=run_ms,
+            is_receiving=self.received_at is not None and now - self.received_at < _RECEIVING_S,
             delay=self.delay if now < self.delayed_until else "",
         )
 

@@ -631,6 +631,9 @@ class Agent:
         if isinstance(message, ipc.StoreDelayed):
             self._core.delayed(message.token, STORE_DELAY + message.reason, seconds=message.seconds)
             return
+        if isinstance(message, ipc.InputArriving):
+            self._core.receiving(message.token, seconds=message.seconds)
+            return
         if isinstance(message, ipc.InputStalled | ipc.InputWanted):
             self._on_input_missing(slot, message)
             return

@@ -169,6 +169,10 @@ class SlotProcess:
         self._waited_s += time.perf_counter() - began
         return msgspec.msgpack.decode(response.outputs.read(), type=MapOutputs)
 
+    def _note_transfer(self, token: Token, seconds: float) -> None:
+        self._waited_s += seconds
+        self._agent.send(ipc.InputArriving(token, seconds))
+
     def _find_moved(self, token: Token, expected: ExpectedOwners) -> list[int]:
         response = self._ask(ipc.InputStalled(token, expected))
         assert isinstance(response, ipc.InputMoved), response
@@ -285,7 +289,9 @@ class SlotProcess:
             stage = msgspec.structs.replace(stage, plan=self._plan)
 
         tracker = OutputTracker(
-            wait=partial(self._wait_for_outputs, start.token), moved=partial(self._find_moved, start.token)
+            wait=partial(self._wait_for_outputs, start.token),
+            moved=partial(self._find_moved, start.token),
+            note_transfer=partial(self._note_transfer, start.token),
         )
         return stage.run_attempt(run, progress, tracker, flush=self._flush)
 

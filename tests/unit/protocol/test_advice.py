@@ -24,7 +24,7 @@ LOSS = Timeline(losses=[TimelineLoss(0, "worker 7", "its process ended")])
 
 
 def job(maps: StageStatus = MAP, reduces: StageStatus = REDUCE, *, fetch_s: float = 0, **fields: Any) -> JobStatus:
-    phases = {"map": {"map": PhaseTotals(4, None)}, "reduce": {"fetch": PhaseTotals(fetch_s, 1)}}
+    phases = {"map": {"map": PhaseTotals(4, None)}, "reduce": {"network": PhaseTotals(fetch_s, 2_000_000)}}
     return replace(STATUS, error=None, stages=[maps, reduces], phases=phases, **fields)
 
 
@@ -42,6 +42,7 @@ def texts(status: JobStatus, timeline: Timeline | None) -> str:
 
 
 IDLE = Timeline(runs=LONG, slots=16, is_split_by_size=True)
+ONE_SLOW = {0: 2_500_000, 1: 2_500_000, 2: 125_000}
 MANY = replace(MAP, tasks=2000, done=2000, attempts={"started": 2000})
 TINY = Timeline(runs=[TimelineAttempt("map", 0, 0, 40, is_done=True)])
 PAUSE = Timeline(runs=[*MAPS, TimelineAttempt("map", 0, 42_000, 1000)])
@@ -57,7 +58,11 @@ PAUSE = Timeline(runs=[*MAPS, TimelineAttempt("map", 0, 42_000, 1000)])
         (job(MANY), TINY, "Half of all tasks take at most 40 ms"),
         (job(replace(MAP, attempts=RERUN)), LOSS, "10 of 20 attempts had to be rerun: worker 7 was lost"),
         (job(), PAUSE, "Nothing ran for 41 s"),
-        (job(fetch_s=6), Timeline(), "Reduce tasks waited for map output during 60%"),
+        (job(fetch_s=6), Timeline(), "The network is the limit: tasks waited for 2.0 MB during 60%"),
+        (job(fetch_s=6), Timeline(send_rates=ONE_SLOW), "Worker 2 sends at most 1.0 Mbit/s, and the others 20.0."),
+        (job(fetch_s=6), Timeline(receive_rates=ONE_SLOW), "jobrunner workers drain 2"),
+        (job(fetch_s=6), Timeline(send_rates=ONE_SLOW | {2: 600_000}), "Drop unneeded rows"),
+        (job(fetch_s=6), Timeline(send_rates={1: 2_500_000, 2: 125_000}), "Drop unneeded rows"),
     ],
 )
 def test_problem_gets_its_advice(status: JobStatus, timeline: Timeline, text: str) -> None:

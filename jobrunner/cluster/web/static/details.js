@@ -112,7 +112,7 @@ export function functions({ job }) {
   return rows.length ? section("Time by function", html`<div class="named">${bars(rows)}</div>`, "winning attempts") : nothing;
 }
 
-const PHASES = ["install", "read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // In execution order.
+const PHASES = ["install", "read", "map", "combine", "sort", "write", "merge", "fetch", "network", "reduce", "sync"]; // In execution order.
 
 export function phases({ job }) {
   const rows = Object.entries(job.phases).flatMap(([kind, byPhase]) => Object.entries(byPhase)

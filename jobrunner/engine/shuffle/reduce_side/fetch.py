@@ -44,6 +44,7 @@ from jobrunner.engine.shuffle.files.blocks import (
 )
 from jobrunner.engine.shuffle.files.runs import BytesRun, FileRun, StoredRun
 from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress, idle_connections
+from jobrunner.engine.shuffle.timing import phase, stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners, replaced_outputs
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.worker import LossKind, MapOutputs, OutputPlace
@@ -101,6 +102,8 @@ class OutputTracker(msgspec.Struct, frozen=True):
 
     wait: Callable[[MissingOutputs], MapOutputs]  # Blocks until a retry may succeed, and returns the new locations.
     moved: Callable[[ExpectedOwners], list[int]]  # Returns the maps whose output has moved, without blocking.
+    # Reports that the attempt has spent these seconds on a transfer that is still going on.
+    note_transfer: Callable[[float], None] = lambda seconds: None
 
 
 class BlockCopy(msgspec.Struct, frozen=True):
@@ -155,6 +158,10 @@ class PartitionFetch(msgspec.Struct, kw_only=True, dict=True):
     def attempt(self, number: int) -> AttemptId:
         return AttemptId(self.job, self.stage, number, self.outputs.attempt[number])
 
+    def note_transfer(self, seconds: float) -> None:
+        if self.tracker is not None:
+            self.tracker.note_transfer(seconds)
+
 
 def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRuns:
     """Fetch consecutive partitions from all map outputs of a stage, or only from the maps in `numbers`.
@@ -169,24 +176,30 @@ def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRu
         numbers = range(len(outputs.owner))
 
     missing = list(numbers)
-    while True:
-        _fetch_from_workers(fetch, missing)
-        if fetch.open_copy is not None:
-            _fetch_from_checkpoint(fetch, missing, fetch.open_copy)
-        missing = [number for number in missing if fetch.runs[number] is None]
-        if not missing:
-            break
-
-        _wait_for_locations(fetch, missing)
-        # A map that is not deterministic may have been rerun while we waited. The blocks that we hold and the digest
-        # that we report are those of the old outputs, so they must not be combined with the new ones.
-        if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
-            attempts = [fetch.attempt(number) for number in replaced]
-            raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
+    while missing := fetch_available(fetch, missing):
+        wait_for_outputs(fetch, missing, expected=outputs, numbers=numbers)
 
     runs = ordered_runs(fetch.runs)
     digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
     return FetchedRuns(list(runs), digest, sum(run.length for run in runs))
+
+
+def fetch_available(fetch: PartitionFetch, numbers: list[int]) -> list[int]:
+    """Fetch these map outputs into `fetch.runs`, and return those that cannot be read now."""
+    _fetch_from_workers(fetch, numbers)
+    if fetch.open_copy is not None:
+        _fetch_from_checkpoint(fetch, numbers, fetch.open_copy)
+    return [number for number in numbers if fetch.runs[number] is None]
+
+
+def wait_for_outputs(fetch: PartitionFetch, missing: list[int], *, expected: MapOutputs, numbers: range) -> None:
+    """Wait until the `missing` outputs may be readable. Raises LostOutput if one of `numbers` has changed."""
+    _wait_for_locations(fetch, missing)
+    # A map that is not deterministic may have been rerun while we waited. The blocks that we hold and the digest that
+    # we report are those of the old outputs, so they must not be combined with the new ones.
+    if replaced := replaced_outputs(expected, fetch.outputs, numbers):
+        attempts = [fetch.attempt(number) for number in replaced]
+        raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
 
 
 def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
@@ -212,7 +225,8 @@ def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int]) -> None:
         elif outputs.owners[owner].address:
             remote.setdefault(owner, []).append(number)
     if remote:
-        fetch_remote(fetch, remote)
+        with phase("network"):
+            fetch_remote(fetch, remote)
 
 
 def _wait_for_locations(fetch: PartitionFetch, missing: list[int]) -> None:
@@ -348,14 +362,19 @@ def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
     `numbers` lists each worker's maps. An abandoned worker's remaining maps are in neither `runs` nor `lost`.
     """
     fetchers = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
+    noted_at = time.monotonic()
     with ThreadPoolExecutor(min(_STREAMS_MAX, len(fetchers)), "fetch") as pool:
         unfinished = {pool.submit(fetcher.fetch): fetcher for fetcher in fetchers}
         try:
             while unfinished:
                 finished, _ = wait(unfinished, _UNRESPONSIVE_S, FIRST_EXCEPTION)
                 for future in finished:
-                    del unfinished[future]
+                    fetcher = unfinished.pop(future)
                     future.result()
+                    stopwatch.add_transfer(fetcher.session, fetcher.received_bytes, fetcher.elapsed_s)
+                if unfinished:
+                    fetch.note_transfer(time.monotonic() - noted_at)
+                    noted_at = time.monotonic()
                 _abandon_lost(fetch, list(unfinished.values()))
         finally:
             # After an error, leaving the pool would otherwise wait until every silent worker has timed out.
@@ -397,6 +416,9 @@ class _WorkerFetcher:
     def __init__(self, fetch: PartitionFetch, owner: int, numbers: list[int]) -> None:
         self.session: SessionId = fetch.outputs.owners[owner].session
         self.pending_maps = numbers  # Replaced after each request, and never changed in place.
+        self.received_bytes = 0
+        self.elapsed_s = 0.0  # From the start of `fetch` to the last data.
+        self._started_at = 0.0
         self._fetch = fetch
         self._peer = _peer_of(fetch, owner)
         self._address = self._peer.address
@@ -428,7 +450,8 @@ class _WorkerFetcher:
 
         tries = 0
         reason = ""
-        self._last_data_at = time.monotonic()
+        self._started_at = time.monotonic()
+        self._last_data_at = self._started_at
         maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
 
         while self.pending_maps and not self._is_abandoned:
@@ -456,6 +479,7 @@ class _WorkerFetcher:
 
     def _progress(self) -> None:
         self._last_data_at = time.monotonic()
+        self.elapsed_s = self._last_data_at - self._started_at
         self._fetch.progress()
 
     def _set_abandonable_socket(self, connected: socket.socket | None) -> None:
@@ -554,6 +578,7 @@ class _WorkerFetcher:
             received_checksum = 0
             if length:
                 runs[partition], received_checksum = self._read_block(response, length)
+                self.received_bytes += length
             is_intact = is_intact and received_checksum == checksum
         self._progress()
 

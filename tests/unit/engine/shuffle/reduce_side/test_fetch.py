@@ -25,6 +25,7 @@ from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.engine.shuffle.reduce_side import connections
+from jobrunner.engine.shuffle.reduce_side.broadcasts import fetch_broadcast
 from jobrunner.engine.shuffle.reduce_side.fetch import (
     BlockCopy,
     FetchedRuns,
@@ -111,6 +112,8 @@ def fetch(
     outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1, **more: Any
 ) -> FetchedRuns:
     numbers = more.pop("numbers", None)
+    needed = more.pop("needed", None)
+    slot = more.pop("slot", "slot")
     wanted = PartitionFetch(
         outputs=outputs,
         partitions=range(reducer, reducer + count),
@@ -120,10 +123,10 @@ def fetch(
         stage=STAGE,
         cluster_token="secret",
         limits=plan,
-        scratch=directory / "job" / "slot",
+        scratch=directory / "job" / slot,
         **more,
     )
-    return fetch_runs(wanted, numbers)
+    return fetch_runs(wanted, numbers) if needed is None else fetch_broadcast(wanted, numbers, needed=needed)
 
 
 @pytest.mark.parametrize("bytes_max", [1 << 20, 0])
@@ -393,6 +396,32 @@ def with_second_owner(outputs: MapOutputs, owner: BlockOwner) -> MapOutputs:
 
 def first_values(fetched: FetchedRuns) -> list[int]:
     return [next(iter(run.batches())).column("value")[0].as_py() for run in fetched.runs]
+
+
+def test_slot_that_waits_for_a_lost_broadcast_lets_another_fetch_it_for_both(
+    outputs: MapOutputs, tmp_path: Path
+) -> None:
+    lost = with_second_owner(outputs, MISSING)
+
+    def wait(missing: MissingOutputs) -> MapOutputs:
+        with served(blocks_handler(tmp_path / "blocks-1")) as address:
+            assert first_values(fetch(at(outputs, address), tmp_path, slot="other", needed=set)) == [1, 2, 3, 4]
+        return lost
+
+    fetched = fetch(lost, tmp_path, tracker=OutputTracker(wait, moved=lambda expected: []), needed=set)
+    assert first_values(fetched) == [1, 2, 3, 4] and fetched.input_digest == sum(outputs.digest) % (1 << 64)
+
+
+def test_fetching_a_broadcast_deletes_those_of_finished_stages(outputs: MapOutputs, tmp_path: Path) -> None:
+    root = tmp_path / "job" / "broadcasts"
+    for stage in ("finished", "needed", "in-use"):
+        (root / stage).mkdir(parents=True)
+        (root / stage / "1f").touch()
+    (tmp_path / "link").hardlink_to(root / "in-use" / "1f")
+
+    with served(blocks_handler(tmp_path / "blocks-1")) as address:
+        fetch(at(outputs, address), tmp_path, needed=lambda: {"needed", STAGE})
+    assert {path.parent.name for path in root.glob("*/1f")} == {"needed", "in-use"}
 
 
 def test_reducer_keeps_its_blocks_while_it_waits_for_the_others(outputs: MapOutputs, tmp_path: Path) -> None:
