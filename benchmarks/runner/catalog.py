@@ -12,6 +12,7 @@ MODULES = {
     "extraction": "benchmarks.jobs.extraction",
     "streaming": "benchmarks.jobs.streaming",
     "mrjob": "benchmarks.jobs.mrjob_script",
+    "loops": "benchmarks.jobs.loops",
     "tiny": "benchmarks.jobs.tiny",
     "second-query": "benchmarks.jobs.second_query",
     "lock-file": "benchmarks.jobs.lock_file",
@@ -28,11 +29,13 @@ MODULES = {
     "postgres": "benchmarks.tables.postgres",
     "s3": "benchmarks.tables.s3",
     "latency": "benchmarks.cluster.latency",
+    "network": "benchmarks.cluster.network",
     "ray": "benchmarks.cluster.on_ray",
     "locks": "benchmarks.cluster.locks",
     "many-workers": "benchmarks.cluster.many_workers",
     "critical-paths": "benchmarks.cluster.critical_paths",
     "planning": "benchmarks.components.planning",
+    "compression": "benchmarks.components.compression",
     "blocks": "benchmarks.components.blocks",
 }
 

@@ -9,7 +9,8 @@ from pathlib import Path
 from benchmarks.runner.definition import CPUS, ROOT, Peer
 
 _ARROW = ("pyarrow==27.0.0", "numpy==2.4.6")
-_PANDAS = (*_ARROW, "pandas==3.1.2")
+PANDAS = "pandas==3.1.2"
+_PANDAS = (*_ARROW, PANDAS)
 _MAVEN = ("java", "javac", "mvn")
 
 PLAIN_PYTHON = Peer(packages=_ARROW)
