@@ -8,6 +8,7 @@ import threading
 import weakref
 from contextlib import ExitStack
 from contextvars import Context, copy_context
+from typing import Self
 
 from jobrunner.data.storage.temporary import temporary_name
 
@@ -18,6 +19,10 @@ class StoredResult:
     def __init__(self, url: str, cleanup: ExitStack) -> None:
         # The context has the storage options.
         weakref.finalize(self, _delete, cleanup, copy_context(), os.getpid(), is_leased=bool(temporary_name(url)))
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        # A copy of a job reads the same files.
+        return self
 
 
 def _delete(cleanup: ExitStack, context: Context, owner: int, *, is_leased: bool) -> None:
