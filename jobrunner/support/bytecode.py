@@ -99,6 +99,11 @@ def has_imports(code: CodeType) -> bool:
     return _IMPORT in code.co_code[::2]
 
 
+def changes_items(code: CodeType) -> bool:
+    """Return whether code assigns or deletes an item of any container. Ignore nested code."""
+    return any(step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR") for step in _instructions(code))
+
+
 def imports(code: CodeType, functions: Set[str]) -> Iterator[Import]:
     """Yield the import statements, and the calls of these `functions` with a module's name. Ignore nested code."""
     instructions = _instructions(code)

@@ -26,6 +26,7 @@ from jobrunner.support import bytecode
 _SALT = os.urandom(16)
 
 _ENVIRONMENT_NAMES = frozenset({"environ", "environb", "putenv", "load_dotenv"})
+_CHANGING_NAMES = frozenset({"putenv", "load_dotenv", "update", "setdefault", "pop"})
 
 # Every fork server has these packages anyway.
 _PRELOADED = frozenset({"jobrunner", "numpy", "pyarrow", *sys.stdlib_module_names})
@@ -35,6 +36,10 @@ def library_key(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals) -> str
     """Return the job's key, or "" if the job must import its libraries itself."""
     # Such a job has its own packages or its own working directory.
     if bundle.requirements or bundle.files:
+        return ""
+
+    environment_users = [code for code in snapshot.codes if _ENVIRONMENT_NAMES.intersection(code.co_names)]
+    if any(map(_may_set_variables, environment_users)):
         return ""
 
     sources = [module.source for module in bundle.modules if runs_top_level(module, snapshot)]
@@ -51,7 +56,9 @@ def library_key(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals) -> str
         bundle.sys_path,
         sources,
         # A job that may set a variable must not inherit a library from one that does not.
-        [(code.co_code, code.co_names) for code in snapshot.codes if _ENVIRONMENT_NAMES.intersection(code.co_names)],
+        [(code.co_code, code.co_names) for code in environment_users],
+        # One library may change another when it is imported, as a plug-in does.
+        sorted(_used_modules(functions, snapshot)),
         job.resources,
         sorted(
             {repr(resources) for stage in job.stages for resources in stage.resources if resources != StepResources()}
@@ -60,6 +67,17 @@ def library_key(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals) -> str
         bool(snapshot.codes),
     )
     return hashlib.blake2b(ascii(conditions).encode(), key=_SALT, digest_size=16).hexdigest()
+
+
+def _may_set_variables(code: CodeType) -> bool:
+    """Return whether code that refers to the environment may also change it."""
+    return bytecode.changes_items(code) or not _CHANGING_NAMES.isdisjoint(code.co_names)
+
+
+def _used_modules(functions: Sequence[CodeType], snapshot: CapturedGlobals) -> set[str]:
+    """Return the modules of libraries that the job's functions import or refer to."""
+    imported = (name for code in functions for name in bytecode.imports_around_effects(code).all)
+    return {name for name in (*imported, *snapshot.installed_modules()) if package_of(name) not in _PRELOADED}
 
 
 def _may_configure_before_import(

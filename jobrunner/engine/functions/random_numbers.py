@@ -9,6 +9,7 @@ A seed set before submission therefore determines the random numbers of all task
 import copy
 import hashlib
 import importlib.util
+import pickle
 import random
 import struct
 import sys
@@ -174,6 +175,15 @@ def _non_global_generators(values: Iterable[Any]) -> Iterator[Any]:
             generator = value
         if is_random_generator(generator) and not global_generator_name(generator):
             yield generator
+
+
+def global_states() -> dict[str, bytes]:
+    """Return the state of each global generator whose module is imported."""
+    generators = {name: global_generator(name) for name in _MODULES if name in sys.modules}
+    return {
+        name: pickle.dumps(generator.initial_seed() if name == _TORCH else generator)
+        for name, generator in generators.items()
+    }
 
 
 def has_own_generator(values: Sequence[object]) -> bool:

@@ -16,7 +16,7 @@ from inspect import getattr_static
 from itertools import islice
 
 from jobrunner.data.formats.detection import escape_surrogates
-from jobrunner.engine.functions.random_numbers import has_own_generator
+from jobrunner.engine.functions.random_numbers import global_states, has_own_generator
 from jobrunner.engine.resume.task.opened_files import observer
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.ipc import package_of
@@ -82,6 +82,7 @@ def import_libraries(libraries: ipc.Libraries, worker_directory: str) -> set[str
 
 def _import_for_forks(name: str, open_before: set[tuple[int, int]]) -> bool:
     """Import a module, and return whether processes can be forked from this one afterwards."""
+    states_before = global_states()
     try:
         with gc_paused(freezes=False):
             import_module(name)
@@ -91,8 +92,10 @@ def _import_for_forks(name: str, open_before: set[tuple[int, int]]) -> bool:
     except Exception:
         return False
 
+    # A task's own import would have come after its seeding.
+    has_seeded = not states_before.items() <= global_states().items()
     has_helpers = portability.thread_count() > 1 or portability.children()
-    return not (has_generator or has_helpers or portability.open_files() - open_before)
+    return not (has_generator or has_seeded or has_helpers or portability.open_files() - open_before)
 
 
 def _file_of(name: str) -> str:

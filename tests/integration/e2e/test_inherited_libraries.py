@@ -13,6 +13,8 @@ LIBRARIES = {
     "drawing": "import random; generator = random.Random()",
     "modal": "import os; MODE = os.getenv('MODE')",
     "options": "mode = None",
+    "plugin": "import options; options.mode = 'patched'",
+    "seeding": "import random; random.seed(7)",
     "configured": "import options; MODE = options.mode",
 }
 
@@ -47,6 +49,24 @@ def set_variable(item):
     set_mode()
     return modal(item)
 
+def with_mode(mode):
+    def function(item):
+        if mode:
+            os.environ["MODE"] = mode
+        return modal(item)
+    return function
+
+def patched(_):
+    import plugin
+
+def unpatched(_):
+    import options
+    return options.mode
+
+def seeded(_):
+    import random, seeding
+    return random.random()
+
 def configured(_):
     import configured
     return configured.MODE
@@ -77,9 +97,14 @@ SCENARIOS = {
     assert len({number for numbers in rounds(drawing) for number in numbers}) == 6
     assert not rounds(plain)[-1][0][1]
 """,
+    "changed": """
+    assert rounds(with_mode(None)) + rounds(with_mode("fast"), 1) == [[None, None]] * 3 + [["fast", "fast"]]
+    rounds(patched)
+    assert rounds(unpatched) == [[None, None]] * 3
+    assert len({number for numbers in rounds(seeded) for number in numbers}) == 1
+""",
     "killed": """
     server = rounds(plain, 2)[-1][0][0]
-    assert not rounds(configured, 2)[-1][0]
     os.kill(server, signal.SIGKILL)
     last = rounds(plain, 4)[-1]
     assert last[0][0] != server and last[0][1:] == (False, 1)
@@ -88,7 +113,8 @@ SCENARIOS = {
 
 
 @pytest.mark.parametrize(
-    "name", ["inherited", *(pytest.param(name, marks=pytest.mark.extended) for name in ("refused", "killed"))]
+    "name",
+    ["inherited", "changed", *(pytest.param(name, marks=pytest.mark.extended) for name in ("refused", "killed"))],
 )
 def test_tasks_see_what_their_own_import_would_give(name: str, tmp_path: Path) -> None:
     site = tmp_path / "site-packages"
