@@ -16,6 +16,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Discard
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
@@ -66,8 +67,17 @@ def delete_input(state: MasterState, job: JobRecord, reader: StageRecord, partit
     if inlet is None or not inlet.is_exclusive:
         return
     producer = job.stages[inlet.producer]
-    is_stored = producer.state_of(partition) == TaskState.DONE and producer.owner[partition] in state.sessions.live
-    if is_stored and producer.bytes[partition] and not producer.spec.is_expensive:
+    if producer.state_of(partition) != TaskState.DONE:
+        # The reader had fetched its input before that was lost. A rerun with other rows would fail the job.
+        for running in producer.attempts_of(partition):
+            state.drop_attempt(running, EndCause.SUPERSEDED, "its only reader has finished")
+        producer.cancel_rerun(partition)
+
+    if (
+        producer.owner[partition] in state.sessions.live
+        and producer.bytes[partition]
+        and not producer.spec.is_expensive
+    ):
         delete_output(state, job, producer, partition)
 
 

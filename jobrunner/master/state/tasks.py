@@ -510,8 +510,8 @@ class StageRecord(msgspec.Struct):
         self.index.add(DELETED, partition)
         self.record_change(partition)
 
-    def cancel_move(self, partition: int) -> None:
-        """Leave a task's output on its draining worker, and mark it done again. It must have no running attempt."""
+    def cancel_rerun(self, partition: int) -> None:
+        """Mark a reopened task as done again, with its earlier output. It must have no running attempt."""
         self.transition(partition, TaskEvent.FINISHED)
         self._count_output(SessionId(self.owner[partition]), 1)
         self.record_change(partition)

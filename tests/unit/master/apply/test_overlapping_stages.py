@@ -105,6 +105,21 @@ def test_other_rows_from_a_rerun_restart_only_the_task_that_reads_them() -> None
     assert chain.job == JobState.RUNNING and chain.table("score").last_attempt[kept] == 0
 
 
+def test_rerun_is_cancelled_if_its_reader_finishes_with_the_lost_input() -> None:
+    chain = Chain([DECODE, SCORE])
+    chain.end("decode")
+    running(chain, "score")
+    lost = chain.table("decode").outputs_at(chain.sessions[1])[0]
+    ((session, start),) = (pair for pair in chain.running("score") if pair[1].attempt.partition == lost)
+    result = chain.result(start)
+    chain.lose(1)
+    assert lost in running(chain, "decode")
+
+    assert chain.report(session, result) == Verdict.WON
+    assert lost not in running(chain, "decode")
+    run_to_end(chain, "decode", "score")
+
+
 def test_other_rows_from_a_rerun_fail_the_job_if_a_sealed_task_has_read_the_old_ones() -> None:
     chain = Chain([DECODE, SCORE, replace(SCORE, name="copy")])
     chain.end("decode")
