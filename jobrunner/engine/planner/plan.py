@@ -221,6 +221,8 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     journals: tuple[tuple[str, str], ...] = ()  # The files with records of finished tasks, as (store's URL, name).
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
+    # By stage, the reusable tasks whose output was deleted. They only report it, since their readers are reused too.
+    unread: dict[str, list[int]] = msgspec.field(default_factory=dict)
     # The environments in which the reusable tasks ran, by id.
     environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
     # By stage: (path, version) of the files that its ancestors opened. If one has changed, the stage is not reused:

@@ -40,6 +40,7 @@ from jobrunner.engine.resume.records import (
 )
 from jobrunner.engine.resume.stores import WORKER, WorkStore
 from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import OutputResult
@@ -227,10 +228,14 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
 # --- matching --------------------------------------------------------------------------------------------------------
 
 
+_DELETED = "their output was deleted to free space"
+
+
 class StageMatch(msgspec.Struct):
     """The reusable tasks of a stage by partition, and a count of the reasons why the other tasks must run."""
 
     reusable: dict[int, StoredTask] = {}
+    deleted: dict[int, StoredTask] = {}  # The tasks that would be reusable if they still had their output.
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
     opened: set[tuple[str, str]] = set()  # (path, version) of the files that the stage's ancestors opened in any run.
     earlier_jobs: dict[int, str] = {}  # For each partition that earlier code produced, the id of that job.
@@ -326,6 +331,8 @@ class _Matcher:
                     reason = "the files that the tasks before them opened cannot be compared"
                 elif rerun_reason := self._reason_to_rerun(task, partition, assumed_reads):
                     reason = rerun_reason
+                    if reason == _DELETED and self._job_of_earlier_code(task, partition) is None:
+                        result.deleted[partition] = task
                 elif (earlier_job := self._job_of_earlier_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
                 elif earlier_job is None:
@@ -409,7 +416,7 @@ class _Matcher:
 
         if task.is_complete:
             return ""
-        return "their output was deleted to free space"
+        return _DELETED
 
     def _may_have_other_bad_records(self, name: str) -> bool:
         """Return whether this stage writes its parent's extra outputs, and these included bad records in any run.
@@ -499,7 +506,27 @@ def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, 
     matcher = _Matcher(run, history, ignores_code=ignores_code)
     matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
     matcher.exclude_widened_parts(matches)
+    _reuse_unread_tasks(run, matches)
     return matches
+
+
+def _reuse_unread_tasks(run: RunRecord, matches: dict[str, StageMatch]) -> None:
+    """Make a task reusable without its output if each of its readers reads only that task, and is reusable itself.
+
+    Running it again would be wasted. If it gave other rows, it would also repeat the calls of its readers.
+    """
+    graph = StageGraph(run.stages)
+    for stage in reversed(run.stages):
+        outcome = matches[stage.name]
+        edges = graph.edges_from[stage.name]
+        unread = set(outcome.deleted).difference(outcome.reusable)
+        if not edges or any(kind is not EdgeKind.ONE_TO_ONE for _, kind in edges):
+            unread.clear()
+        unread.intersection_update(*(matches[reader].reusable for reader, _ in edges))
+
+        outcome.deleted = {partition: outcome.deleted[partition] for partition in sorted(unread)}
+        outcome.reusable |= outcome.deleted
+        outcome.reasons -= Counter({_DELETED: len(unread)})
 
 
 # --- splits ----------------------------------------------------------------------------------------------------------

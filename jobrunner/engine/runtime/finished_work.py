@@ -65,9 +65,16 @@ class _ReuseError(Exception):
 
 
 def run_or_reuse(
-    run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[], AttemptResult]
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    progress: Callable[[], None],
+    compute: Callable[[], AttemptResult],
+    *,
+    may_rerun: bool,
 ) -> AttemptResult:
     """Return a copy of the task's finished work, or else the result of `compute`. Store the result for later reuse.
+
+    `may_rerun` means that the task would run again if a reader found its output missing.
 
     Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
     the checkpoint is inaccessible. Errors of the local store are ignored.
@@ -77,7 +84,7 @@ def run_or_reuse(
     # Pickle classes as the resumed run did.
     order_classes(plan.resume.class_order, plan.resume.memo_class_count)
     try:
-        return attempt.finish(compute)
+        return attempt.finish(compute, may_rerun=may_rerun)
     except (OSError, StorageFailed) as error:
         # If the attempt has filled its disk, delete finished work at once, so that the retry has more space.
         for root in run.finished:
@@ -121,7 +128,7 @@ class _RecordedAttempt(OutputObserver):
         if run.start.schema:
             self._schemas[stage.output] = run.start.schema
 
-    def finish(self, compute: Callable[[], AttemptResult]) -> AttemptResult:
+    def finish(self, compute: Callable[[], AttemptResult], *, may_rerun: bool) -> AttemptResult:
         if self._start.earlier is not None:
             return self._take_over(self._start.earlier)
 
@@ -129,6 +136,8 @@ class _RecordedAttempt(OutputObserver):
         if location := self._resume.record_of(self._start.attempt):
             try:
                 store, record = self._load_earlier_record(*location)
+                if may_rerun and self._is_unread():
+                    return self._copy(store, replace(record, block=""))
                 result = self._copy(store, record)
             except _ReuseError as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
@@ -176,6 +185,11 @@ class _RecordedAttempt(OutputObserver):
 
     def _open(self, url: str) -> WorkStore:
         return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
+
+    def _is_unread(self) -> bool:
+        """Return whether the attempt need not have its output. A later attempt exists because a reader needs it."""
+        attempt = self._start.attempt
+        return attempt.attempt == 0 and attempt.partition in self._resume.unread.get(attempt.stage, ())
 
     def _take_over(self, earlier: EarlierAttempt) -> AttemptResult:
         """Copy the output of a draining worker, or raise LostOutput. The task cannot run: its input may be gone."""

@@ -85,7 +85,8 @@ class StageCode(msgspec.Struct, frozen=True):
         if self.plan.resume is None:
             return self._compute(run, progress, tracker, flush)
         try:
-            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker, flush))
+            compute = partial(self._compute, run, progress, tracker, flush)
+            return run_or_reuse(run, self.plan, progress, compute, may_rerun=tracker is not None)
         finally:
             # Later tasks cannot inherit what this one has read.
             if not (self.stateful or self.reuse_processes):

@@ -54,6 +54,20 @@ def test_decoder_pauses_behind_a_slow_model_and_resume_repeats_no_finished_call(
 
     check_scores(tmp_path / "out")
     assert events(log).count("score") <= IMAGES + IMAGES_PER_TASK
+    assert events(log).count("decode") <= IMAGES + 2 * IMAGES_PER_TASK
+
+
+def test_resume_decodes_again_if_the_model_turns_out_to_have_changed(tmp_path: Path) -> None:
+    (tmp_path / "log.fail").touch()
+    (tmp_path / "log.weights").write_text("old")
+    with cluster_with_gpus(tmp_path, workers=1, slots=2) as cluster:
+        assert submit(cluster, tmp_path).ended(120, cleanup=True).error is not None
+        (tmp_path / "log.fail").unlink()
+        (tmp_path / "log.weights").write_text("newer")
+        status = submit(cluster, tmp_path, resume=True).wait(120).status
+
+    check_scores(tmp_path / "out")
+    assert status.stages[-1].reused == 0
 
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("drain", marks=pytest.mark.extended)])

@@ -2,6 +2,7 @@
 
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -32,6 +33,9 @@ def decode(id: int) -> dict[str, Any]:
 class Model:
     def setup_slot(self) -> None:
         note("load")
+        # `resume` compares the files that a task has read.
+        with suppress(FileNotFoundError):
+            Path(f"{jr.param('log')}.weights").read_text()
 
     def __call__(self, image: dict[str, Any]) -> dict[str, int]:
         """Wait at the middle image while the file `LOG.hold` exists, and fail if `LOG.fail` does."""

@@ -525,7 +525,15 @@ def with_reusable(
     environments = {id: history.environments[id] for id in environment_ids}
     # For each stage, the path and version of every file that user code opened in the stages upstream of it.
     opened = {name: sorted(outcome.opened) for name, outcome in matches.items() if outcome.reusable and outcome.opened}
-    resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
+    unread = {name: list(outcome.deleted) for name, outcome in matches.items() if outcome.deleted}
+    resume = replace(
+        plan.resume,
+        journals=tuple(journals),
+        reusable=reusable,
+        unread=unread,
+        environments=environments,
+        opened=opened,
+    )
 
     earlier_code = list[EarlierCode]()
     for name, outcome in matches.items():
