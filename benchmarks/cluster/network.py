@@ -31,7 +31,7 @@ _SALES_PARTS = 48  # They stand for a large input, of which each slot gets sever
 
 _SYLLABLE = "['ka','lo','mi','ne','ru','sta','ver','ing','tion','al','pre','con','de','ex','or','un']"
 _WORD = " || ".join(f"{_SYLLABLE}[1 + (hash(i) // {16**place} % 16)::int]" for place in range(6))
-_LOG_LINE = """format('10.{}.{}.{} - [{}] GET /shop/item/{}?session={} HTTP/1.1 {} {} Mozilla/5.0 Firefox/{}.0',
+LOG_LINE = """format('10.{}.{}.{} - [{}] GET /shop/item/{}?session={} HTTP/1.1 {} {} Mozilla/5.0 Firefox/{}.0',
     hash(i) % 4, hash(i, 1) % 256, hash(i, 2) % 256, timestamp '2026-01-01' + to_seconds(i // 9), hash(i, 3) % 50000,
     md5(i::text)[:12], if(hash(i, 4) % 20 = 0, 404, 200), hash(i, 5) % 90000, 120 + hash(i, 6) % 8)"""
 _VISIT = """(hash(i) % 40000)::int as visitor, i as id, '/shop/item/' || hash(i, 1) % 50000 as page,
@@ -64,7 +64,7 @@ def generate(data: Path, visits: int) -> None:
         write_parts("lineitem.parquet", "from 'tpch/lineitem.parquet'")
         write_parts("orders.parquet", "from 'tpch/orders.parquet'")
         write_parts("words.txt", f"select string_agg({_WORD}, ' ') from range({5 * visits}) t(i) group by i // 12")
-        write_parts("logs.txt", f"select {_LOG_LINE} from range({visits}) t(i)")
+        write_parts("logs.txt", f"select {LOG_LINE} from range({visits}) t(i)")
         write_parts("visits.json", f"select {_VISIT} from range({visits}) t(i)")
         emails = f"select i::int as customer, md5(i::text) as email from range({customers}) t(i)"
         write_parts("customers.parquet", emails)
