@@ -33,13 +33,7 @@ from jobrunner.data.columns.types import (
     value_type,
     wider_type,
 )
-from jobrunner.dataset.expressions.arrays import (
-    convert_or_null,
-    convert_rows,
-    fail_where,
-    map_distinct,
-    to_plain,
-)
+from jobrunner.dataset.expressions.arrays import convert_or_null, convert_rows, fail_where, map_distinct, to_plain
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_SCALE_MAX,

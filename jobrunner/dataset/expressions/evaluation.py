@@ -16,13 +16,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NoPythonValue, number_column, python_values
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import (
-    ENCODED_TEXT,
-    ColumnTypeError,
-    Family,
-    family,
-    is_ordered_categorical,
-)
+from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError, Family, family, is_ordered_categorical
 from jobrunner.dataset.expressions import casts
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Numbers, repeated, take_rows, to_plain

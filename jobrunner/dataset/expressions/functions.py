@@ -40,14 +40,7 @@ from jobrunner.dataset.expressions.constants import adapt_constant, constant_arr
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import Operand
 from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
-from jobrunner.dataset.expressions.tree import (
-    POLARS,
-    Call,
-    Expression,
-    FunctionCall,
-    Literal,
-    walk,
-)
+from jobrunner.dataset.expressions.tree import POLARS, Call, Expression, FunctionCall, Literal, walk
 from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
 from jobrunner.engine.functions.user_function import prepare_callable
 from jobrunner.support.error_text import NO_SUCH_FIELD, first_few

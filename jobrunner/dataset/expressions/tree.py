@@ -23,13 +23,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 import msgspec
 
-from jobrunner.dataset.expressions.arguments import (
-    checked,
-    literal_value,
-    parse_type,
-    refuse_polars,
-    shown_value,
-)
+from jobrunner.dataset.expressions.arguments import checked, literal_value, parse_type, refuse_polars, shown_value
 from jobrunner.engine.shipping.loop_variables import Bindings
 from jobrunner.support.errors import SpecError
 from jobrunner.support.expression_advice import advising, advising_methods, expression_advice, polars_advice

@@ -24,13 +24,7 @@ from msgspec.structs import replace
 from jobrunner.commit.committer import ExistingColumns, OutputRequest
 from jobrunner.commit.registry import table_committer
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.inputs import (
-    ExpectedColumns,
-    FileInputFormat,
-    InputFormat,
-    ignore_record,
-    sample_of,
-)
+from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat, ignore_record, sample_of
 from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.options import with_hints

@@ -15,10 +15,7 @@ from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, Schemas, edges_of, topological
 from jobrunner.dataset.plan.hints import UNKNOWN_COLUMN, trace_filters, without_functions
 from jobrunner.dataset.plan.lineage import Derivation
-from jobrunner.dataset.plan.nodes import (
-    output_of,
-    reads_of,
-)
+from jobrunner.dataset.plan.nodes import output_of, reads_of
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
 

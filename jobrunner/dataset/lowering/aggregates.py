@@ -9,12 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from jobrunner.dataset.expressions.arguments import parse_type
-from jobrunner.dataset.expressions.tree import (
-    Column,
-    Expression,
-    FunctionCall,
-    struct,
-)
+from jobrunner.dataset.expressions.tree import Column, Expression, FunctionCall, struct
 from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions
 from jobrunner.dataset.lowering.on_records import Branches, with_read_steps
 from jobrunner.dataset.lowering.on_tables import (
@@ -35,11 +30,7 @@ from jobrunner.dataset.operators.records.column_folding import (
 )
 from jobrunner.dataset.operators.records.columns import ProjectFields
 from jobrunner.dataset.operators.records.folds import aggregate_fields, unchanged
-from jobrunner.dataset.operators.records.transport import (
-    FirstInOrder,
-    Pack,
-    Unpack,
-)
+from jobrunner.dataset.operators.records.transport import FirstInOrder, Pack, Unpack
 from jobrunner.dataset.operators.tables.aggregation import (
     ByKeyAndValue,
     CountValues,
@@ -50,21 +41,11 @@ from jobrunner.dataset.operators.tables.aggregation import (
     kernel_for,
     plan_reducer,
 )
-from jobrunner.dataset.operators.tables.exchange import (
-    KEY,
-    ByHash,
-    LoadBatches,
-)
+from jobrunner.dataset.operators.tables.exchange import KEY, ByHash, LoadBatches
 from jobrunner.dataset.operators.tables.keys import SortKey, is_comparable
-from jobrunner.dataset.operators.tables.sorting import (
-    Sort,
-)
+from jobrunner.dataset.operators.tables.sorting import Sort
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import (
-    Node,
-    Projection,
-    expression_of,
-)
+from jobrunner.dataset.plan.graph import Node, Projection, expression_of
 from jobrunner.dataset.plan.lineage import EVERY_COLUMN
 from jobrunner.dataset.plan.type_rules import type_of
 

@@ -9,13 +9,7 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
-from jobrunner.dataset.expressions.tree import (
-    Expression,
-    WindowCall,
-    columns_in,
-    is_same_expression,
-    substitute,
-)
+from jobrunner.dataset.expressions.tree import Expression, WindowCall, columns_in, is_same_expression, substitute
 from jobrunner.dataset.plan.graph import Node, only_filters_or_projects
 from jobrunner.dataset.plan.hints import UNKNOWN_COLUMN
 from jobrunner.dataset.plan.lineage import Derivation

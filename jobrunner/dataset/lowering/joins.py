@@ -27,42 +27,17 @@ from jobrunner.dataset.lowering.packing import FIRST_OF_EACH_KEY, POSITION, Oper
 from jobrunner.dataset.operators.chain import Operator
 from jobrunner.dataset.operators.fields import FieldStep
 from jobrunner.dataset.operators.records.joins import ProbeChunks, UnpackJoined, packed_join
-from jobrunner.dataset.operators.records.transport import (
-    RECORD,
-    RIGHT_RECORD,
-    Pack,
-)
-from jobrunner.dataset.operators.tables.aggregation import (
-    FoldRows,
-    GroupingSpec,
-)
-from jobrunner.dataset.operators.tables.columns import (
-    RowsWhere,
-)
-from jobrunner.dataset.operators.tables.exchange import (
-    KEY,
-    AddPositions,
-    ByJoinKey,
-    Partitioner,
-    StoreBatches,
-)
+from jobrunner.dataset.operators.records.transport import RECORD, RIGHT_RECORD, Pack
+from jobrunner.dataset.operators.tables.aggregation import FoldRows, GroupingSpec
+from jobrunner.dataset.operators.tables.columns import RowsWhere
+from jobrunner.dataset.operators.tables.exchange import KEY, AddPositions, ByJoinKey, Partitioner, StoreBatches
 from jobrunner.dataset.operators.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.operators.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.operators.tables.keys import SortKey
-from jobrunner.dataset.operators.tables.sorting import (
-    Sort,
-)
+from jobrunner.dataset.operators.tables.sorting import Sort
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import BROADCAST_MEMORY_BYTES_MAX
-from jobrunner.dataset.plan.graph import (
-    HIDDEN_PREFIX,
-    JoinSpec,
-    Key,
-    Node,
-    edges_of,
-    fingerprint,
-    keeps_unmatched,
-)
+from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, JoinSpec, Key, Node, edges_of, fingerprint, keeps_unmatched
 from jobrunner.dataset.plan.type_rules import key_types, type_of
 
 _RIGHT_POSITION = f"{HIDDEN_PREFIX}right_position"

@@ -28,31 +28,12 @@ from jobrunner.dataset.operators.tables.columns import (
     ToBatches,
     Widen,
 )
-from jobrunner.dataset.operators.tables.exchange import (
-    AddPositions,
-    ByHash,
-    LoadBatches,
-    StoreBatches,
-)
+from jobrunner.dataset.operators.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.operators.tables.keys import SortKey
-from jobrunner.dataset.operators.tables.sorting import (
-    ByRange,
-    SampleKeys,
-    Sort,
-    ThinSample,
-    TopRows,
-)
+from jobrunner.dataset.operators.tables.sorting import ByRange, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.plan.graph import (
-    HIDDEN_PREFIX,
-    TOP_RECORDS_MAX,
-    CallSite,
-    Key,
-    Node,
-    Projection,
-    struct_fields,
-)
+from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, TOP_RECORDS_MAX, CallSite, Key, Node, Projection, struct_fields
 from jobrunner.dataset.plan.lineage import UNKNOWN_SCHEMA, RowSchema
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.plan.type_rules import type_of

@@ -14,13 +14,8 @@ from jobrunner.dataset.lowering.on_records import Branches, with_read_steps
 from jobrunner.dataset.lowering.on_tables import TablePlanner, TableStep, TypedBranches
 from jobrunner.dataset.operators.chain import Operator
 from jobrunner.dataset.operators.fields import FieldStep
-from jobrunner.dataset.operators.records.transport import (
-    MergeSummaries,
-    Pack,
-)
-from jobrunner.dataset.operators.tables.aggregation import (
-    GroupingSpec,
-)
+from jobrunner.dataset.operators.records.transport import MergeSummaries, Pack
+from jobrunner.dataset.operators.tables.aggregation import GroupingSpec
 from jobrunner.dataset.operators.tables.exchange import KEY
 from jobrunner.dataset.operators.tables.keys import SortKey
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, Key, Node

@@ -12,30 +12,12 @@ from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions
 from jobrunner.dataset.lowering.on_records import Branches
 from jobrunner.dataset.lowering.on_tables import TableStep, TypedBranches
 from jobrunner.dataset.lowering.packing import OperationPlanner
-from jobrunner.dataset.operators.records.transport import (
-    ORDER,
-    Pack,
-    RestoreOrder,
-    Unpack,
-    WithoutOrder,
-)
-from jobrunner.dataset.operators.tables.exchange import (
-    AddRandomKey,
-    LoadBatches,
-    StoreBatches,
-)
+from jobrunner.dataset.operators.records.transport import ORDER, Pack, RestoreOrder, Unpack, WithoutOrder
+from jobrunner.dataset.operators.tables.exchange import AddRandomKey, LoadBatches, StoreBatches
 from jobrunner.dataset.operators.tables.keys import SortKey
-from jobrunner.dataset.operators.tables.sorting import (
-    Sort,
-    TopRows,
-)
+from jobrunner.dataset.operators.tables.sorting import Sort, TopRows
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import (
-    CallSite,
-    Directions,
-    Key,
-    Node,
-)
+from jobrunner.dataset.plan.graph import CallSite, Directions, Key, Node
 
 
 class SortPlanner(OperationPlanner):

@@ -27,22 +27,12 @@ from jobrunner.dataset.operators.records.transport import (
     computes_with_values,
     packed_window_operator,
 )
-from jobrunner.dataset.operators.tables.aggregation import (
-    MergeGroups,
-)
-from jobrunner.dataset.operators.tables.exchange import (
-    KEY,
-    AddPositions,
-    ByHash,
-    LoadBatches,
-    StoreBatches,
-)
+from jobrunner.dataset.operators.tables.aggregation import MergeGroups
+from jobrunner.dataset.operators.tables.exchange import KEY, AddPositions, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.operators.tables.joins import HashJoin, ShuffleJoin
 from jobrunner.dataset.operators.tables.keys import SortKey
 from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX
-from jobrunner.dataset.operators.tables.sorting import (
-    Sort,
-)
+from jobrunner.dataset.operators.tables.sorting import Sort
 from jobrunner.dataset.operators.tables.windows import (
     AddTotals,
     ContinueRanks,
@@ -53,13 +43,7 @@ from jobrunner.dataset.operators.tables.windows import (
     window_operator,
 )
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import (
-    HIDDEN_PREFIX,
-    CallSite,
-    Key,
-    Node,
-    OrderUse,
-)
+from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, CallSite, Key, Node, OrderUse
 
 # Each reducer over a divided window repeats the joins of the earlier ones, so at some point a new shuffle is cheaper.
 _JOINED_EDGES_MAX = 5

@@ -2,10 +2,7 @@
 
 from collections.abc import Iterable
 
-from jobrunner.data.formats.inputs import (
-    DataSource,
-    FileSource,
-)
+from jobrunner.data.formats.inputs import DataSource, FileSource
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.dataset.plan import nodes

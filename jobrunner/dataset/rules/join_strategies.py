@@ -8,15 +8,7 @@ from jobrunner.data.formats.lazy_imports import arrow_types
 from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.plan.graph import (
-    JoinStrategy,
-    Key,
-    Node,
-    Projection,
-    ordered_nodes,
-    rewritten,
-    topological,
-)
+from jobrunner.dataset.plan.graph import JoinStrategy, Key, Node, Projection, ordered_nodes, rewritten, topological
 from jobrunner.dataset.plan.lineage import RowSchema
 from jobrunner.dataset.plan.nodes import joins_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan

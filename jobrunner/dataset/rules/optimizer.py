@@ -12,10 +12,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import (
-    Node,
-    rewritten,
-)
+from jobrunner.dataset.plan.graph import Node, rewritten
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.rules.join_strategies import broadcast_small_sides, with_pinned_strategies
 from jobrunner.dataset.rules.key_filters import filter_by_join_keys

@@ -16,13 +16,7 @@ from msgspec.structs import replace
 from jobrunner.dataset.expressions.tree import Expression, columns_in, conjuncts
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.graph import CallSite, Node, PlanEdge, count_consumers, topological
-from jobrunner.dataset.plan.hints import (
-    MOVING_CONDITIONS_MAX,
-    implied_conditions,
-    reads_only,
-    renamed,
-    source_hints,
-)
+from jobrunner.dataset.plan.hints import MOVING_CONDITIONS_MAX, implied_conditions, reads_only, renamed, source_hints
 from jobrunner.dataset.plan.lineage import Derivation
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 

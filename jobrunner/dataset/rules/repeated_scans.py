@@ -1,11 +1,6 @@
 """The rule that reads columnar files again, which is cheaper than storing their rows."""
 
-from jobrunner.dataset.plan.graph import (
-    Node,
-    only_filters_or_projects,
-    rewritten,
-    topological,
-)
+from jobrunner.dataset.plan.graph import Node, only_filters_or_projects, rewritten, topological
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 
 

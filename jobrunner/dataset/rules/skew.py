@@ -12,9 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.dataset.expressions.tree import (
-    is_same_expression,
-)
+from jobrunner.dataset.expressions.tree import is_same_expression
 from jobrunner.dataset.plan.estimates import Estimates
 from jobrunner.dataset.plan.graph import Node, consumers_by_node, topological
 from jobrunner.dataset.plan.nodes import AggregateNode, WindowNode, windows_of

@@ -1,13 +1,7 @@
 """The rule that keeps only the first rows of a sort."""
 
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import (
-    TOP_RECORDS_MAX,
-    Node,
-    count_consumers,
-    rewritten,
-    topological,
-)
+from jobrunner.dataset.plan.graph import TOP_RECORDS_MAX, Node, count_consumers, rewritten, topological
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 
 

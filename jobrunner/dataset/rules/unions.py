@@ -1,12 +1,7 @@
 """The rule that merges nested unions."""
 
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import (
-    Node,
-    count_consumers,
-    rewritten,
-    topological,
-)
+from jobrunner.dataset.plan.graph import Node, count_consumers, rewritten, topological
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 
 

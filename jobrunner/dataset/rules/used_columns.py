@@ -5,12 +5,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from jobrunner.dataset.plan.graph import (
-    InputRole,
-    PlanEdge,
-    edges_of,
-    trace_back,
-)
+from jobrunner.dataset.plan.graph import InputRole, PlanEdge, edges_of, trace_back
 from jobrunner.dataset.plan.lineage import EVERY_COLUMN
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 

@@ -44,13 +44,7 @@ from jobrunner.data.storage.listing import Listing, refuse_inputs
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.scans.interface import (
-    EmptySourceError,
-    PrunedSource,
-    Scan,
-    absent_column_error,
-    warn_of_absent,
-)
+from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan, absent_column_error, warn_of_absent
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, CorruptData, SpecError
 from jobrunner.support.spec.plan_values import InputFile

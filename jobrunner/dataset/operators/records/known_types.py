@@ -12,14 +12,7 @@ from functools import reduce
 from typing import Any, NamedTuple
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lazy_imports import (
-    arrow,
-    arrow_types,
-    inference,
-    pa,
-    row_values,
-    value_batches,
-)
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
 from jobrunner.dataset.operators.chain import Filter, Operator, ToTypedRows
 from jobrunner.dataset.operators.fields import blame
 from jobrunner.dataset.operators.records.copies import copied_lists
