@@ -100,7 +100,7 @@ class LeastLoadedWorkers:
     def __init__(self, capacity: WorkerCapacity, depth: int, has_short_attempt: Callable[[SessionId], bool]) -> None:
         """Queue attempts only where `has_short_attempt` is true; other workers may have no free slot for hours."""
         self._capacity = capacity
-        self._depth = depth
+        self.depth = depth
         self._has_short_attempt = has_short_attempt
         self.fills_one_worker_at_a_time = False  # Applies to prefetching, once no slot is free.
         slots_of = capacity.slots_of
@@ -122,7 +122,7 @@ class LeastLoadedWorkers:
 
     def count(self) -> int:
         """Return an upper bound on the number of attempts that can be placed."""
-        return sum(prefetch_limit(self._capacity.slots_of[id], self._depth) - excess for excess, id in self._heap)
+        return sum(prefetch_limit(self._capacity.slots_of[id], self.depth) - excess for excess, id in self._heap)
 
     def take(self, excluded: Container[SessionId]) -> SessionId | None:
         """Return the worker for one more attempt, or None if only `excluded` workers have capacity."""
@@ -139,7 +139,7 @@ class LeastLoadedWorkers:
 
             slots = capacity.slots_of[id]
             used = capacity.load_of(id)
-            queued_max = prefetch_limit(slots, self._depth)
+            queued_max = prefetch_limit(slots, self.depth)
             if used - slots != excess:
                 # Another selector placed an attempt on this worker.
                 if used - slots < queued_max:

@@ -286,6 +286,9 @@ class Placer:
             stage = tasks.stage
             if partition is None or stage is None:
                 break
+            # The candidates may have been chosen for the short tasks of an earlier stage.
+            if candidates is not None and candidates.depth and not self._prefetch_depth(job, stage):
+                candidates = self._candidates_for(depth=0)
             # If the hosts that store the splits are known, the worker determines the task.
             if stage.spec.locations:
                 tasks.put_back()
