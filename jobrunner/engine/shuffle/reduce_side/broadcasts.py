@@ -53,6 +53,8 @@ def fetch_broadcast(fetch: PartitionFetch, numbers: range | None, *, needed: Cal
     link = fetch.scratch / f"broadcast-{fetch.stage}"
     make_directories(path.parent, levels=3)  # <job>/broadcasts/<stage>
     make_directories(link.parent, levels=2)
+    # Writing to a link that an earlier attempt has left would change the file that others read.
+    link.unlink(missing_ok=True)
 
     missing = list(numbers)
     while True:
