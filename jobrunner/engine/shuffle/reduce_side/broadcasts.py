@@ -25,6 +25,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import (
     PartitionFetch,
     fetch_available,
     fetch_runs,
+    input_digest_of,
     ordered_runs,
     wait_for_outputs,
 )
@@ -47,7 +48,7 @@ def fetch_broadcast(fetch: PartitionFetch, numbers: range | None, *, needed: Cal
     if all(owner.directory == fetch.own_directory for owner in owners):
         return fetch_runs(fetch, numbers)
 
-    digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
+    digest = input_digest_of(outputs, numbers)
     root = fetch.scratch.with_name("broadcasts")
     path = root / fetch.stage / f"{digest:x}"
     link = fetch.scratch / f"broadcast-{fetch.stage}"

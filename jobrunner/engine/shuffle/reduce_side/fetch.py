@@ -180,8 +180,12 @@ def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRu
         wait_for_outputs(fetch, missing, expected=outputs, numbers=numbers)
 
     runs = ordered_runs(fetch.runs)
-    digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
-    return FetchedRuns(list(runs), digest, sum(run.length for run in runs))
+    return FetchedRuns(list(runs), input_digest_of(outputs, numbers), sum(run.length for run in runs))
+
+
+def input_digest_of(outputs: MapOutputs, numbers: range) -> int:
+    """Return the `FetchedRuns.input_digest` of these maps."""
+    return sum(outputs.digest[number] for number in numbers) % (1 << 64)
 
 
 def fetch_available(fetch: PartitionFetch, numbers: list[int]) -> list[int]:
