@@ -191,7 +191,7 @@ def _is_worth_compressing(pieces: list[memoryview], size: int, codec: int) -> bo
 
 def _compress_transposed(pieces: list[memoryview], rows: int) -> bytes:
     """Return the zstd frames of a body, and then the start and width of each transposed section, and their number."""
-    parts = []
+    parts: list[bytes | memoryview] = []
     sections = []
     start = 0
     for piece in pieces:
@@ -200,7 +200,7 @@ def _compress_transposed(pieces: list[memoryview], rows: int) -> bytes:
             sections += [start, width]
             parts.append(np.frombuffer(piece, np.uint8).reshape(rows, width).T.tobytes())
         else:
-            parts.append(piece.tobytes())
+            parts.append(piece)
         start += len(piece)
 
     compressed: bytes = _codec(_ZSTD).compress(b"".join(parts), asbytes=True)
