@@ -6,7 +6,7 @@ Parquet.
 
 from __future__ import annotations
 
-from contextlib import chdir, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -72,11 +72,7 @@ def top_urls() -> Dataset:
 
 
 def generate(data: Path, rows: int) -> None:
-    import duckdb
-
-    with chdir(data):
-        for name, sql in FILES.items():
-            duckdb.sql(f"copy ({sql.format(rows=rows)}) to '{name}'")
+    shapes.generate(data, rows, {name: (sql, "") for name, sql in FILES.items()})
 
 
 def with_jobrunner(trial: Trial) -> None:

@@ -215,11 +215,11 @@ def latest_rows() -> Dataset:
     return events().select("id", "visitor", "seen", "url").sort(["seen", "id"], descending=True).distinct("visitor")
 
 
-def generate(data: Path, rows: int) -> None:
+def generate(data: Path, rows: int, files: dict[str, tuple[str, str]] = FILES) -> None:
     import duckdb
 
     with chdir(data):
-        for name, (sql, options) in FILES.items():
+        for name, (sql, options) in files.items():
             duckdb.sql(f"copy ({sql.format(rows=rows)}) to '{name}' {options}")
 
 
