@@ -543,16 +543,6 @@ def numpy_type(data_type: pa.DataType) -> np.dtype:
     return np.dtype(str(data_type))
 
 
-def cast_bytes(column: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Cast a string or binary column to pa.string() or pa.binary(). pyarrow 17 cannot cast view types."""
-    try:
-        return column.cast(kind)
-    except pa.ArrowNotImplementedError:
-        if column.type not in (pa.string_view(), pa.binary_view()):
-            raise
-        return pa.array(column.to_pylist(), kind)
-
-
 def binary_column(values: Sequence[bytes], data_type: pa.DataType = _BINARY) -> pa.Array:
     """Convert byte strings to a pa.binary() or pa.large_binary() column."""
     ends = offsets_of(np.fromiter(map(len, values), np.int64, len(values)))

@@ -13,7 +13,6 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import (
     array_of,
     batch_of,
-    cast_bytes,
     describe_cast_error,
     number_column,
     numbers_of,
@@ -318,7 +317,7 @@ def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_sto
     if not (are_numbers or is_stored or _are_same_family(column.type, target)):
         raise _type_mismatch_error(column, target, path)
     if not are_numbers:
-        return cast_bytes(column, target)
+        return column.cast(target)
 
     if target_family is Family.FLOAT:
         source = column

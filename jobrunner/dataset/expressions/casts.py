@@ -17,7 +17,7 @@ from functools import partial, reduce
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import array_of, cast_bytes, python_values, text_column, validity
+from jobrunner.data.columns.arrow import array_of, python_values, text_column, validity
 from jobrunner.data.columns.conversion import conform, with_child_arrays
 from jobrunner.data.columns.texts import NeedsPython, concatenated_texts, scalar_texts, with_short_floats
 from jobrunner.data.columns.types import (
@@ -93,7 +93,7 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
     if pa.types.is_dictionary(type):
         array = cast(array, type=type.value_type)
     elif target is Family.TEXT and source not in _NESTED_FAMILIES:
-        return cast_bytes(_to_text(array), type)
+        return _to_text(array).cast(type)
     elif source is Family.TEXT and target not in _NESTED_FAMILIES:
         return _from_text(array, type)
     elif (source in NUMBERS or source is Family.BOOL) and (target in NUMBERS or target is Family.BOOL):
@@ -236,7 +236,7 @@ def _from_text(strings: pa.Array, data_type: pa.DataType, *, strict: bool = True
         strings = strings.cast(pa.large_binary())
     elif target is not Family.BOOL:
         raise Mismatch(f"text cannot be cast to {data_type}; use jr.apply()")
-    converted: pa.Array = convert_rows(partial(cast_bytes, kind=data_type), strings)
+    converted: pa.Array = convert_rows(partial(pc.cast, target_type=data_type), strings)
     return converted
 
 

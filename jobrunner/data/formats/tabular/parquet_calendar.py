@@ -52,7 +52,7 @@ class ParquetCalendar:
 
         if pa.types.is_struct(data_type):
             children = [self._restore(array.field(index), (*path, field.name)) for index, field in enumerate(data_type)]
-            # pyarrow 17 aborts if a map's entries have a mask.
+            # Old versions of pyarrow abort if a map's entries have a mask.
             mask = array.is_null() if array.null_count else None
             return pa.StructArray.from_arrays(children, fields=list(data_type), mask=mask)
 

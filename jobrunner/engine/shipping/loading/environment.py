@@ -36,7 +36,7 @@ _TIMEOUT_S = 1800.0
 _ERROR_LINES_MAX = 12
 
 # Later versions need numpy 2, but do not declare it.
-ARROW_FOR_NUMPY_1 = "pyarrow>=17,<26"
+ARROW_FOR_NUMPY_1 = "pyarrow>=18,<26"
 
 
 def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conflict: Callable[[], None]) -> None:

@@ -7,7 +7,7 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, batch_bytes, batch_of, cast_bytes, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, batch_bytes, batch_of, number_column, numbers_of
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.system.imports import pc
 
@@ -155,9 +155,9 @@ class _Checksums:
             positions = np.arange(array.offset, array.offset + len(array))
             self._add_decoded(array.values, np.searchsorted(ends, positions, side="right"))
         elif pa.types.is_string_view(data_type):
-            self.add(cast_bytes(array, pa.string()))
+            self.add(array.cast(pa.string()))
         elif pa.types.is_binary_view(data_type):
-            self.add(cast_bytes(array, pa.binary()))
+            self.add(array.cast(pa.binary()))
         elif array.null_count:
             is_valid = numbers_of(array.is_valid()).view(bool)
             self._add_nulls(is_valid)

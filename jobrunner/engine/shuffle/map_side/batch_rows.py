@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, cast_bytes, numbers_of, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, numbers_of, python_values
 from jobrunner.engine.functions.aggregate import Aggregate
 from jobrunner.engine.functions.keys import encode_ints, fixed_width
 from jobrunner.engine.functions.user_function import BadPair
@@ -149,13 +149,13 @@ def _normalize_layout(column: pa.Array) -> pa.Array:
     if pa.types.is_dictionary(data_type):
         return _normalize_layout(column.dictionary_decode())
     if pa.types.is_large_string(data_type) or data_type == pa.string_view():
-        return cast_bytes(column, pa.string())
+        return column.cast(pa.string())
     if pa.types.is_fixed_size_binary(data_type) and data_type.byte_width and column.null_count == 0:
         cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, data_type.byte_width)
         # Unlike a cast, this does not copy.
         return fixed_width(cells[column.offset : column.offset + len(column)])
     if pa.types.is_large_binary(data_type) or pa.types.is_fixed_size_binary(data_type) or data_type == pa.binary_view():
-        return cast_bytes(column, pa.binary())
+        return column.cast(pa.binary())
     return column
 
 

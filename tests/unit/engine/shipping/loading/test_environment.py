@@ -44,7 +44,7 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
         (["msgspec==0.18.0 --hash=x"], r"msgspec 0.18.0, .* msgspec>=0.23"),
         (["Typing_Extensions==3.7"], "typing-extensions>="),
         (["numpy==1.26.4", "pyarrow==27.0.0"], "<26"),
-        ("pylock.toml", "pyarrow>=17"),
+        ("pylock.toml", "pyarrow>=18"),
         ("pyproject.toml", "not a valid uv.lock"),
         (["./x.whl"], r"x\.whl"),
         (["jobrunner[s3]"], "the libraries of those extras"),
