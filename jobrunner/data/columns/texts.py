@@ -218,7 +218,7 @@ def _json_texts(column: pa.Array) -> pa.Array:
     kind = family(column.type)
     if column.type.num_fields:
         texts = _objects(column) if kind is Family.STRUCT else _collections(column)
-        return pc.if_else(column.is_valid(), texts, pa.nulls(1, pa.string())[0]) if column.null_count else texts
+        return pc.if_else(column.is_valid(), texts, pa.nulls(len(texts), pa.string())) if column.null_count else texts
 
     if kind is Family.FLOAT and not np.isfinite(numbers_of(column.drop_null())).all():
         raise NeedsPython

@@ -40,8 +40,7 @@ def as_text(array: pa.Array) -> pa.Array:
 
 def full_matches(strings: pa.Array, pattern: str) -> pa.Array:
     """Replace the strings that do not fully match a regular expression with null."""
-    matches = pc.match_substring_regex(strings, f"^(?:{pattern})$")
-    return pc.if_else(matches, strings, pa.nulls(1, strings.type)[0]) if matches.false_count else strings
+    return only_matching(strings, f"^(?:{pattern})$")
 
 
 def all_match(strings: pa.Array, pattern: str) -> bool:
@@ -52,7 +51,9 @@ def all_match(strings: pa.Array, pattern: str) -> bool:
 
 def only_matching(strings: pa.Array, pattern: str) -> pa.Array:
     """Replace the strings in which a regular expression finds nothing with null."""
-    return pc.if_else(pc.match_substring_regex(strings, pattern), strings, pa.nulls(1, strings.type)[0])
+    matches = pc.match_substring_regex(strings, pattern)
+    # With a null scalar in place of the array, pyarrow before version 24 corrupts the strings of a slice.
+    return pc.if_else(matches, strings, pa.nulls(len(strings), strings.type)) if matches.false_count else strings
 
 
 @lru_cache(maxsize=256)
