@@ -566,7 +566,7 @@ class MergeColumns(Operator, frozen=True):
 
 def _sorted_groups(keys: pa.Array) -> Groups:
     """Group sorted keys, and number the groups in that order."""
-    starts_group = np.append(True, numbers_of(pc.not_equal(keys[1:], keys[:-1])))
+    starts_group = np.append(True, numbers_of(pc.not_equal(keys[1:], keys[:-1])).view(np.bool_))
     return Groups(np.cumsum(starts_group) - 1, np.flatnonzero(starts_group))
 
 
