@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the smoke tests on the built wheel, in a temporary environment. Needs uv, which the extra test-all installs.
+# Runs the smoke tests and the unit tests of datasets on the built wheel, in a temporary environment.
+# Needs uv, which the extra test-all installs.
 #
 #     tests/smoke_wheel.sh PYTHON [OPTION OF uv pip install...]
 #     tests/smoke_wheel.sh python3.11 --resolution lowest-direct
@@ -27,3 +28,5 @@ rm -rf jobrunner jobrunner.egg-info build # The tests must import the wheel.
 "$python" --version
 "$uv" pip freeze --quiet | xargs
 "$work/venv/bin/pytest" -n 2 --basetemp "$work/temp" tests/smoke
+# Datasets use most of Arrow and NumPy, whose versions differ in details. Old pydantic would make jobs ship pytest.
+"$work/venv/bin/pytest" -n 2 --basetemp "$work/temp" tests/unit/dataset tests/unit/data/columns -k 'not HitModel'
