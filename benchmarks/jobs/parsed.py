@@ -1,6 +1,7 @@
 """Pipelines in which a Python function parses lines, and table operations follow.
 
 All sides call the same function. The script turns its rows into Arrow in a process pool, and DuckDB does the rest.
+Sail runs the same SQL.
 """
 
 import multiprocessing
@@ -15,17 +16,17 @@ from benchmarks.runner.definition import CPUS, Benchmark, Side, Trial
 _FILES = 8
 _BATCH_LINES = 4_096
 _QUERIES = {
-    "convert": "from hits",
-    "traffic": "select page, count(*) as views from hits where status = 200 group by all",
+    "convert": "select * from hits",
+    "traffic": "select page, count(*) as views from hits where status = 200 group by page",
     "profiles": """
         select visitor, count(*) as n, min(seen) as first, max(size) as largest, count(distinct page) as pages
-        from hits group by all""",
-    "enrich": "from hits join visitors using (visitor)",
-    "order": "from hits order by visitor, seen",
+        from hits group by visitor""",
+    "enrich": "select * from hits join visitors using (visitor)",
+    "order": "select * from hits order by visitor, seen",
     "distinct": "select distinct visitor, page from hits",
     "tags": """
         select tags, hour(seen) as hour, count(*) as n
-        from (select unnest(tags) as tags, seen from hits) group by all""",
+        from (select unnest(tags) as tags, seen from hits) group by 1, 2""",
 }
 
 
@@ -117,6 +118,28 @@ def with_script(trial: Trial) -> None:
     duckdb.sql(f"copy ({_QUERIES[trial.workload]}) to '{trial.output}/part.parquet'")
 
 
+def with_sail(trial: Trial) -> None:
+    import pyarrow as pa
+    from pyspark.sql import functions
+    from pyspark.sql.pandas.types import from_arrow_type
+
+    integers = dict.fromkeys(["id", "visitor", "status", "size"], pa.int64())
+    hit_type = pa.struct({**integers, "seen": pa.timestamp("us"), "page": pa.string(), "tags": pa.list_(pa.string())})
+
+    # Sail recommends functions of Arrow arrays.
+    @functions.arrow_udf(from_arrow_type(hit_type, prefer_timestamp_ntz=True))
+    def parse_lines(lines: pa.Array) -> pa.Array:
+        return pa.array([parse(line) for line in lines.to_pylist()], hit_type)
+
+    with peers.sail_session() as spark:
+        lines = spark.read.text(f"{trial.data}/logs")
+        lines.select(parse_lines("value").alias("hit")).select("hit.*").createOrReplaceTempView("hits")
+        spark.read.parquet(f"{trial.data}/visitors.parquet").createOrReplaceTempView("visitors")
+        query = _QUERIES[trial.workload].replace("unnest(", "explode(")
+        # The other sides compress with Snappy too.
+        spark.sql(query).write.parquet(str(trial.output), compression="snappy")
+
+
 def answer(trial: Trial) -> object:
     """Return the number of rows, and a hash of them in any order."""
     import duckdb
@@ -132,6 +155,7 @@ BENCHMARK = Benchmark(
         Side("jobrunner", with_jobrunner),
         Side("Without a schema", without_schema),
         Side("Script", with_script, peers.DUCKDB),
+        Side("Sail", with_sail, peers.SAIL),
     ],
     unit="lines",
     size=4_000_000,

@@ -20,10 +20,13 @@ DELTALAKE = Peer(packages=("deltalake==1.7.0", *_ARROW))
 DELTALAKE_WITH_POLARS = Peer(packages=("deltalake==1.7.0", *POLARS.packages))
 TABLE_LIBRARIES = Peer(packages=(*DELTALAKE.packages, "pyiceberg[sql-sqlite]==0.12.0"))
 DAFT = Peer(packages=("daft==0.7.26",))
+DAFT_ON_RAY = Peer(packages=("daft[ray]==0.7.26", "ray==2.59.0", "pyarrow==25.0.1"))  # The newest that it allows.
 DATATROVE = Peer(packages=("datatrove==0.10.1", "orjson==3.13.0", "regex==2026.12.32"))
 DASK = Peer(packages=("dask==2026.11.0", "distributed==2026.11.0", *_PANDAS))
 RAY = Peer(packages=("ray[data]==2.61.0", *_PANDAS))
 SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("java",))
+# Sail is tested with these versions of its client.
+SAIL = Peer(packages=("pysail==0.7.2", "pyspark-client==4.2.0", "pandas==2.3.3", "pyarrow==24.0.0", "numpy==2.4.6"))
 SPARK_WITH_DELTA = Peer(
     # Delta publishes its jars for an older Spark than the newest.
     packages=("pyspark==4.1.4",),
@@ -96,6 +99,34 @@ def spark_session(more_settings: Mapping[str, str] | None = None):
     }
     settings.update(more_settings or {})
     return SparkSession.builder.config(map=settings).getOrCreate()
+
+
+def delta_settings() -> dict[str, str]:
+    """Return the settings of a Spark session that writes Delta tables."""
+    return {
+        "spark.driver.extraClassPath": os.environ["CLASSPATH"],
+        "spark.executor.extraClassPath": os.environ["CLASSPATH"],
+        "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
+        "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
+        "spark.databricks.delta.snapshotPartitions": "1",
+    }
+
+
+@contextmanager
+def sail_session():
+    """Start Sail in this process, and yield a PySpark session that is connected to it."""
+    from pysail.spark import SparkConnectServer
+    from pyspark.sql import SparkSession
+
+    server = SparkConnectServer()
+    server.start()
+    host, port = server.listening_address
+    spark = SparkSession.builder.remote(f"sc://{host}:{port}").getOrCreate()
+    try:
+        yield spark
+    finally:
+        spark.stop()
+        server.stop()
 
 
 def dask_client():

@@ -91,13 +91,7 @@ def with_deltalake(trial: Trial) -> None:
 
 
 def with_spark(trial: Trial) -> None:
-    settings = {
-        "spark.driver.extraClassPath": os.environ["CLASSPATH"],
-        "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
-        "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
-        "spark.databricks.delta.snapshotPartitions": "1",
-    }
-    with peers.spark_session(settings) as spark:
+    with peers.spark_session(peers.delta_settings()) as spark:
         spark.read.parquet(str(trial.data / "new.parquet")).createOrReplaceTempView("new")
         spark.sql(
             f"MERGE INTO delta.`{trial.output}` AS old USING new ON old.id = new.id "
