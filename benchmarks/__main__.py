@@ -18,6 +18,7 @@ from benchmarks.runner.rounds import install_sides, measure
 
 _EXAMPLES = f"""examples:
   python -m benchmarks run wordcount                          one benchmark, with all of its sides
+  python -m benchmarks run faults                             what a killed worker or driver costs in each system
   python -m benchmarks run tpch --only q1,q3 --sides duckdb   some workloads, beside one system
   python -m benchmarks run tiny everyday --base main          this tree against a commit or a checkout
   python -m benchmarks run all --tiny                         check that everything works
@@ -49,7 +50,7 @@ def make_parser() -> argparse.ArgumentParser:
     run = commands.add_parser("run", help="measure, and print the tables", **layout)
     record = commands.add_parser("record", help="measure, save the records, and update the pages", **layout)
     prepare = commands.add_parser("prepare", help="only install the systems and generate the data", **layout)
-    commands.add_parser("pages", help="rewrite the tables and the README's chart from the records")
+    commands.add_parser("pages", help="rewrite the tables and the chart from the records")
     for command in (run, record, prepare):
         command.add_argument("names", nargs="+", choices=[*MODULES, "all"], metavar="BENCHMARK", help="%(choices)s")
         command.add_argument("--size", type=_positive, help="size of the input, in the unit that `list` shows")

@@ -5,6 +5,7 @@ from importlib import import_module
 from benchmarks.runner.definition import Benchmark
 
 MODULES = {
+    "faults": "benchmarks.faults.systems",
     "wordcount": "benchmarks.jobs.wordcount",
     "sort": "benchmarks.jobs.sort",
     "everyday": "benchmarks.jobs.everyday",

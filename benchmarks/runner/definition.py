@@ -5,13 +5,21 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from subprocess import Popen
 
 ROOT = Path(__file__).parents[2]
 CPUS = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
 
 # Costs, so less is better. Each label names its unit.
 Figures = dict[str, float]
+Samples = dict[str, dict[str, list[float]]]  # The value in each round, by label and side.
+Table = list[list[str]]  # Rows of Markdown cells. The first is the header.
+
+# Starts the process of a side, with further environment variables.
+Launch = Callable[[dict[str, str]], "Popen[bytes]"]
 
 
 class BenchmarkError(Exception):
@@ -66,3 +74,5 @@ class Benchmark(NamedTuple):
     is_same: Callable[[object, object], bool] = operator.eq
     samples_peaks: bool = False  # Each workload also gets rows for its memory and its temporary disk.
     packages: Sequence[str] = ()  # Further ones for jobrunner's side, as NAME==VERSION.
+    supervise: Callable[[Side, Trial, Launch], Figures] | None = None  # Runs a trial, in place of one timed process.
+    tabulate: Callable[[Samples, Sequence[str]], list[Table]] | None = None  # Replaces the table of medians and ratios.

@@ -4,13 +4,17 @@ import re
 from pathlib import Path
 from statistics import geometric_mean, median
 
+from benchmarks.faults.tables import short_table
+from benchmarks.runner.catalog import benchmark_named
 from benchmarks.runner.chart import draw_chart
-from benchmarks.runner.definition import ROOT
+from benchmarks.runner.definition import ROOT, Table
 from benchmarks.runner.records import Record, load_records
 
 PAGES = (ROOT / "benchmarks/README.md", ROOT / "docs/reference/scale.md")
 CHART = ROOT / "docs/_images/speed.svg"
 TABLE = re.compile(r"<!-- record: (?P<name>[\w-]+) -->\n.*?<!-- end -->", re.DOTALL)
+README = ROOT / "README.md"
+_SUMMARY = re.compile(r"(?<=<!-- summary: faults -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 # A shorter table needs no summary.
 _MEAN_ROWS_MIN = 6
@@ -27,18 +31,31 @@ def generated_files() -> dict[Path, str]:
 
     files = {page: TABLE.sub(table, page.read_text()) for page in PAGES}
     files[CHART] = draw_chart(records)
+    if "faults" in records:
+        files[README] = _SUMMARY.sub(f"\n{_summary(records['faults'])}\n\n", README.read_text())
     return files
 
 
+def _summary(record: Record) -> str:
+    header, *rows = short_table(record.samples, list(record.sides))
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
+
+
 def report(name: str, record: Record) -> str:
-    """Return a Markdown table of medians and ratios, with a caption."""
+    """Return a record as Markdown tables, with a caption."""
+    tabulate = benchmark_named(name).tabulate
+    tables = tabulate(record.samples, list(record.sides)) if tabulate else [_medians_and_ratios(record)]
+    return "\n\n".join([*map(_aligned, tables), _caption(name, record)])
+
+
+def _medians_and_ratios(record: Record) -> Table:
     rows = [[f"{record.size:,} {record.unit}", *record.sides]]
     for label in record.samples:
         rows.append([label, *(_cell(record, label=label, side=side) for side in record.sides)])
     _, *others = record.sides
     if others and len(record.samples) >= _MEAN_ROWS_MIN:
         rows.append(["Geometric mean", "", *(_mean_ratio(record, side) for side in others)])
-    return f"{_aligned(rows)}\n\n{_caption(name, record)}"
+    return rows
 
 
 def _ratio(record: Record, *, label: str, side: str) -> float | None:
@@ -73,7 +90,7 @@ def _mean_ratio(record: Record, side: str) -> str:
     return f"({geometric_mean(known):.2f}×)" if known else ""
 
 
-def _aligned(rows: list[list[str]]) -> str:
+def _aligned(rows: Table) -> str:
     label_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     rule = ["-" * label_width, *(":".rjust(width, "-") for width in widths)]
     lines = []

@@ -8,12 +8,10 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.runner.definition import CPUS, ROOT, Benchmark
+from benchmarks.runner.definition import CPUS, ROOT, Benchmark, Samples
 from benchmarks.runner.installation import output_of
 
 RECORDS = ROOT / "benchmarks/records"
-
-Samples = dict[str, dict[str, list[float]]]  # The value in each round, by row and side.
 
 
 class Machine(msgspec.Struct, frozen=True):

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.runner import timed
-from benchmarks.runner.definition import ROOT, Benchmark, BenchmarkError, Figures, Side, Trial
+from benchmarks.runner.definition import ROOT, Benchmark, BenchmarkError, Figures, Launch, Samples, Side, Trial
 from benchmarks.runner.installation import CACHE, Installation, install_jobrunner, install_peer
-from benchmarks.runner.records import Record, Samples, new_record
+from benchmarks.runner.records import Record, new_record
 from benchmarks.runner.resources import sampled_peaks
 
 # A peer that takes this long, and this many times as long as jobrunner, runs once: no noise would change the winner.
@@ -26,6 +26,9 @@ _SLOW_S = 8
 _SLOW_RATIO = 2
 _TRIAL_S_MAX = 3_600
 _STOP_S_MAX = 10
+
+_LOG_FILE = "log"
+_LOG_CHARACTERS_MAX = 3_000
 
 
 class InstalledSide(NamedTuple):
@@ -78,7 +81,7 @@ def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Tri
             try:
                 figures, answer = _run_trial(benchmark, installed, trial, workspace)
             except BenchmarkError as error:
-                raise BenchmarkError(f"{name} failed on {trial.workload}: {error}") from None
+                raise BenchmarkError(f"{name} failed on {trial.workload}: {error}\n{_end_of_log(trial)}") from None
 
             if expected is None:
                 expected = answer
@@ -87,7 +90,7 @@ def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Tri
                 raise BenchmarkError(f"the answers to {trial.workload} differ: {answers}")
 
             for label, value in figures.items():
-                print(f"round {number + 1}  {name:16}{value:10.3f}  {label}", file=sys.stderr)
+                print(f"round {number + 1}  {name:18}{value:10.3f}  {label}", file=sys.stderr)
                 samples.setdefault(label, {}).setdefault(name, []).append(round(value, 4))
 
         if number == 0 and trial.workload in samples:
@@ -120,6 +123,14 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
         variables["TMPDIR"] = variables["XDG_CACHE_HOME"] = str(directory)
         sampling = sampled_peaks(trial.workload, directory)
 
+    def launch(more_variables: dict[str, str]) -> subprocess.Popen[bytes]:
+        with open(directory / _LOG_FILE, "a") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            return subprocess.Popen(command, cwd=directory, env=variables | more_variables, process_group=0, **streams)
+
+    if benchmark.supervise is not None:
+        return benchmark.supervise(side, trial, launch), None
+
     answer = None
     with benchmark.fixture(trial):
         if benchmark.generate is not None:
@@ -127,7 +138,7 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
         # Otherwise this side would wait for the dirty pages of the previous one.
         os.sync()
         with sampling as peaks:
-            seconds = _time_process(command, variables, directory)
+            seconds = _time_process(launch)
         figures = {trial.workload: seconds, **peaks}
         if benchmark.answer is not None:
             answer = benchmark.answer(trial)
@@ -147,13 +158,9 @@ def _fill_page_cache(directories: Sequence[Path]) -> None:
                     pass
 
 
-def _time_process(command: Sequence[str | Path], variables: dict[str, str], directory: Path) -> float:
-    log_path = directory / "log"
-    with open(log_path, "w") as log:
-        started = time.perf_counter()
-        process = subprocess.Popen(
-            command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
-        )
+def _time_process(launch: Launch) -> float:
+    started = time.perf_counter()
+    process = launch({})
     # A wait with a timeout would poll, and round times up.
     deadline = threading.Timer(_TRIAL_S_MAX, _stop, [process])
     deadline.start()
@@ -164,8 +171,13 @@ def _time_process(command: Sequence[str | Path], variables: dict[str, str], dire
         deadline.cancel()
         _stop(process)
     if status:
-        raise BenchmarkError(f"status {status}\n{log_path.read_text(errors='replace')[-3_000:]}")
+        raise BenchmarkError(f"status {status}")
     return seconds
+
+
+def _end_of_log(trial: Trial) -> str:
+    log = trial.output.with_name(_LOG_FILE)
+    return log.read_text(errors="replace")[-_LOG_CHARACTERS_MAX:] if log.exists() else ""
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

@@ -1,11 +1,16 @@
 """The runner of benchmarks/, and the figures that it publishes."""
 
 import sys
+from collections.abc import Sequence
 from datetime import date
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+from benchmarks.faults.outcome import NEW_OUTPUT, Outcome, View, read_view
+from benchmarks.faults.tables import full_tables
 from benchmarks.jobs import wordcount
 from benchmarks.runner import rounds
 from benchmarks.runner.catalog import MODULES, benchmark_named
@@ -46,6 +51,36 @@ def test_table_shows_medians_ratios_and_the_winner() -> None:
     )
     row = report("sort", record).splitlines()[2]
     assert [cell.strip() for cell in row.split("|")[1:-1]] == ["sort", "3.00", "**1.50** (2.00×)", "300† (0.01×)", ""]
+
+
+@pytest.mark.parametrize(
+    ("fault", "ids", "cell"),
+    [
+        ("driver-late", [*range(-400, 0), *range(100), *range(40)], "**old + 25% new + 10% duplicated**"),
+        ("driver-late", range(-400, 0), "old"),
+        ("driver-late", range(400), "new"),
+        ("driver-late", range(399), "**99% new**"),
+        ("driver-late", [], "**nothing**"),
+        ("map-only", [], "nothing"),
+    ],
+)
+def test_fault_table_marks_what_a_reader_must_not_see(
+    fault: str, ids: Sequence[int], cell: str, tmp_path: Path
+) -> None:
+    pq.write_table(pa.table({"id": pa.array(ids, pa.int64())}), tmp_path / "part.parquet")
+    view = read_view(tmp_path, rows=400, is_delta=False)
+    figures = Outcome(after_fault=view, at_end=NEW_OUTPUT, repeated=12.4).figures(fault)
+
+    views, repeats = full_tables({label: {"system": [value]} for label, value in figures.items()}, ["system"])
+
+    assert (views[1], repeats[1]) == (["system", cell], ["system", "12%"])
+
+
+def test_fault_table_reports_a_wrong_second_run() -> None:
+    figures = Outcome(after_fault=View(unreadable=100), at_end=View(new=25), repeated=0).figures("map-only")
+    views, repeats = full_tables({label: {"system": [value]} for label, value in figures.items()}, ["system", "other"])
+    assert views[1:] == [["system", "**an error**"], ["other", ""]]
+    assert repeats[1] == ["system", "0%, **and then 25% new**"]
 
 
 @pytest.mark.extended

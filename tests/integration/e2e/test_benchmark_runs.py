@@ -20,13 +20,42 @@ def run_tiny(*arguments: str) -> str:
     return result.stdout
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_all_sides_run_and_agree(name: str) -> None:
+def require_programs(name: str) -> None:
     sides = benchmark_named(name).sides
     programs = {program for side in sides if side.peer for program in side.peer.programs}
     if not all(map(shutil.which, programs)):
         pytest.skip(f"needs {', '.join(sorted(programs))}")
+
+
+def cells_of(side: str, tables: str) -> list[list[str]]:
+    """Return a side's cells in each table."""
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in tables.splitlines()]
+    return [row[1:] for row in rows if row[:1] == [side]]
+
+
+@pytest.mark.parametrize("name", [name for name in MODULES if name != "faults"])
+def test_all_sides_run_and_agree(name: str) -> None:
+    require_programs(name)
     assert f"run {name}`: one round" in run_tiny(name)
+
+
+def test_faults_cost_jobrunner_what_the_readme_says() -> None:
+    tables = run_tiny("faults", "--sides", "jobrunner-cluster")
+
+    views, repeats = cells_of("jobrunner", tables)
+    assert views == ["new", "old", "old", "old", "nothing"]
+    # Apart from a worker's own output, only one of eight tasks in a stage is lost.
+    assert all(int(cell.removesuffix("%")) <= 13 for cell in repeats[1:]), repeats
+
+    views, repeats = cells_of("jobrunner cluster", tables)
+    assert views == ["new", "old", "new", "new", "new"]
+    assert all(int(cell.removesuffix("%")) <= 13 for cell in repeats), repeats
+
+
+def test_all_systems_recover_from_a_fault() -> None:
+    """A tiny size saves no time here, so this leaves out the other faults."""
+    require_programs("faults")
+    assert "and then" not in run_tiny("faults", "--only", "driver-late")
 
 
 def test_commit_is_a_side() -> None:
