@@ -137,6 +137,8 @@ def _start_ray() -> None:
 
 
 def with_ray_data(trial: Trial) -> None:
+    # Otherwise one task reads all these small files, whatever override_num_blocks says, and no checkpoint can help.
+    os.environ.update(RAY_DATA_PARQUET_BIN_PACKING_BYTES="1", RAY_DATA_PARQUET_FOOTER_NUM_ACTORS="1")
     _start_ray()
     import ray.data
     from ray.data.checkpoint import CheckpointConfig
@@ -148,7 +150,7 @@ def with_ray_data(trial: Trial) -> None:
         context = ray.data.DataContext.get_current()
         context.checkpoint_config = CheckpointConfig(id_column="id", checkpoint_path=_checkpoints(trial))
 
-    rows = ray.data.read_parquet(str(trial.data), override_num_blocks=PARTS)
+    rows = ray.data.read_parquet(str(trial.data))
     rows = rows.map(lambda row: {"id": first(row["id"])})
     if shuffles:
         rows = rows.repartition(PARTS, keys=["id"]).map(lambda row: {"id": second(row["id"])})
