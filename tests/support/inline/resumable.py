@@ -111,7 +111,8 @@ class Project:
     def plan(self, settings: dict[str, Any] | None = None, *, slots: int = 2, **options: Any) -> tuple[Any, JobPlan]:
         """Import the job anew, as a new process would, and plan it."""
         self.unload()
-        job = importlib.import_module("flow").job
+        from flow import job
+
         given = (
             {"output": "out"} | ({} if job._graph.sources[0].urls or "items" in options else {"input": "in"}) | options
         )

@@ -27,9 +27,7 @@ from jobrunner.cluster.local import _WAIT_THEN_EXEC_SCRIPT
 from jobrunner.support.system import portability
 from jobrunner.support.system.hash_seed import HASH_SEED, SEED_VARIABLE
 from tests.support.preloading import server
-
-# Like `python -c`, for code that does not depend on which modules are already imported.
-FORKED_PYTHON = [sys.executable, "-c", "import sys; exec(sys.argv.pop(1))"]
+from tests.support.preloading.forked_python import FORKED_PYTHON
 
 _DAEMON_SHELL = ["/bin/sh", "-c", _WAIT_THEN_EXEC_SCRIPT, "sh"]
 _PROGRAMS = ([sys.executable, "-m", "jobrunner"], [sys.executable, "-P", "-m", "jobrunner"], FORKED_PYTHON)

@@ -1,11 +1,11 @@
 """Reading, `recover`, `gc` and `verify`, on a directory and on an in-memory store opened by URL."""
 
-import importlib
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import fsspec
 import pytest
 
 import jobrunner
@@ -34,8 +34,6 @@ URL = "memory://reader/out"
 
 @pytest.fixture
 def store() -> Iterator[None]:
-    import fsspec
-
     yield
     memory = fsspec.filesystem("memory")
     if memory.exists("/reader"):
@@ -133,7 +131,7 @@ def test_corruption_on_store_is_reported(store: None) -> None:
 def test_manifest_with_missing_files_is_rejected_on_open(store: None) -> None:
     """On most stores, a failed job's stale publisher can still create _SUCCESS."""
     run_job(commit_to(URL), 2)
-    memory = importlib.import_module("fsspec").filesystem("memory")
+    memory = fsspec.filesystem("memory")
     found = open_output(URL).parts[0]
     memory.rm_file(f"/reader/out/{found.path}")
     with pytest.raises(CorruptData, match=r"1 of \d files that _SUCCESS lists are missing; j-\w+ failed, or"):

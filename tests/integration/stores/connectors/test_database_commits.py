@@ -29,7 +29,7 @@ from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.crash_faults import Faults, process_state, worker_of
 from tests.support.clusters.testbed import Testbed
 from tests.support.commits.commit_fixtures import run_attempt
-from tests.support.preloading.client import FORKED_PYTHON
+from tests.support.preloading.forked_python import FORKED_PYTHON
 from tests.support.stores.databases import Db, LineCommitter, new_database, prepare, run_job, stage
 from tests.support.stores.postgres import Postgres, postgres
 

@@ -1,7 +1,6 @@
 """The connector interface, as the Lance plug-in uses it, and the commit contract of all table formats."""
 
 import ast
-import importlib
 import inspect
 import os
 import shutil
@@ -50,7 +49,9 @@ def plugin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(site)
         patch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
-        yield importlib.import_module("jobrunner_lance")
+        import jobrunner_lance
+
+        yield jobrunner_lance
 
 
 @pytest.fixture

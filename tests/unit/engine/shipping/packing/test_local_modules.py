@@ -32,6 +32,13 @@ def _own_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
             del sys.modules[name]
 
 
+@pytest.fixture
+def _without_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the test suite out of a bundle that has all loaded modules."""
+    for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
+        monkeypatch.delitem(sys.modules, name)
+
+
 def bundle_of(job: str, **files: str) -> Bundle:
     """Return the bundle of a job whose map has the body `job`. `files` are sibling modules; `a__b` means a/b.py."""
     for name, text in {**files, "the_job": job + "\nfrom jobrunner import Job\njob = Job(map=work)\n"}.items():
@@ -113,6 +120,7 @@ def test_imports_with_extended_args_are_found() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_without_tests")
 def test_dynamic_import_ships_all_loaded_modules() -> None:
     """Plugins are loaded by name and appear in no import statement."""
     found = bundle_of(
@@ -257,6 +265,7 @@ def test_versions_are_recorded_and_compared(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("call", ["files({!r})", "importlib.import_module({!r})", "pkgutil.get_data({!r}, 'a')"])
+@pytest.mark.usefixtures("_without_tests")
 def test_package_named_by_a_constant_counts_as_imported(call: str) -> None:
     write_files({"rates/__init__.py": "", "rates/a": "", "libs/taxes.py": "", "libs/taxes-3.dist-info/RECORD": ""})
     sys.path.append(str(Path("libs").absolute()))
