@@ -32,6 +32,7 @@ _MODULES = (
     "dataset.api.dataset",
     "protocol.rpc.http",
     "support.settings.validator",
+    "testing.local",
 )
 _PACKAGES = ("cli.commands", "dataset.expressions", "dataset.operators.records", "dataset.operators.tables")
 
@@ -64,6 +65,8 @@ def _preload(libraries: list[str]) -> None:
         package = import_module(f"jobrunner.{name}")
         for module in pkgutil.iter_modules(package.__path__):
             import_module(f"{package.__name__}.{module.name}")
+    # A job whose functions are in a test module imports it.
+    import_module("pytest")
     for name in libraries:
         # The tests that need it are skipped.
         with contextlib.suppress(ImportError):
