@@ -3,12 +3,12 @@
 import asyncio
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.fakes.loop_thread import LoopThread
+from tests.support.preloading.forked_python import FORKED_PYTHON
 
 # Routes this worker's connections to any master through `proxy`.
 CUT_WORKER = """
@@ -77,7 +77,7 @@ def worker_behind(proxy: Proxy, cluster: LocalCluster) -> Iterator["subprocess.P
     env = {**os.environ, "ROUTES": ",".join(f"{real}={here}" for real, here in proxy.routes.items())}
     (cluster.directory / "worker-9").mkdir()
     with open(cluster.directory / "worker-9" / "worker.log", "wb") as log:
-        process = subprocess.Popen([sys.executable, "-c", CUT_WORKER, *words], env=env, stdout=log, stderr=log)
+        process = subprocess.Popen([*FORKED_PYTHON, CUT_WORKER, *words], env=env, stdout=log, stderr=log)
     try:
         wait_until(lambda: worker_state(cluster, process.pid) == "live", what="its session")
         yield process

@@ -101,7 +101,7 @@ def _popen_request(options: dict) -> server.Request | None:
     """Translate the arguments of `Popen._execute_child`. Return None if the process cannot be a fork."""
     if not isinstance(options["args"], list | tuple) or any(options[name] for name in _UNSUPPORTED_OPTIONS):
         return None
-    if options["umask"] != -1 or options["process_group"] != -1:
+    if options["umask"] != -1 or options["process_group"] not in (-1, 0):
         return None
     argv = [os.fsdecode(word) for word in options["args"]]
     is_daemon = argv[: len(_DAEMON_SHELL)] == _DAEMON_SHELL
@@ -116,6 +116,7 @@ def _popen_request(options: dict) -> server.Request | None:
         directory=os.path.abspath(options["cwd"] or "."),
         descriptors=[0, 1, 2],
         new_session=options["start_new_session"],
+        new_group=options["process_group"] == 0,
         waits_for_line=is_daemon,
     )
 

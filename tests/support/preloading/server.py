@@ -45,6 +45,7 @@ class Request(NamedTuple):
     directory: str
     descriptors: list[int]  # The numbers that the attached descriptors get.
     new_session: bool = False
+    new_group: bool = False
     waits_for_line: bool = False  # Like the shell from which `cluster up` starts a daemon.
 
 
@@ -90,6 +91,8 @@ def _serve(connection: socket.socket) -> tuple[Request, list[int]]:
             _become_orphan()
             if request.new_session:
                 os.setsid()
+            elif request.new_group:
+                os.setpgid(0, 0)
             connection.send(str(os.getpid()).encode())
             return request, attached
         for descriptor in attached:
