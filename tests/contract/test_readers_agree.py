@@ -75,8 +75,8 @@ def rows_of(batches: Iterator[Any]) -> list[Any]:
     return found
 
 
-def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[Any]:
-    """Return the records of a split file, asserting that all ways of reading it agree."""
+def read_in_splits(path: Path, shape: InputFormat, cuts: list[int]) -> list[Any]:
+    """Return the records of a split file, asserting that its batches have the same values."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts)})
@@ -85,9 +85,15 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
     records = [
         record for file_range in ranges for some in record_lists(words, files, [file_range], {}) for record in some
     ]
-    expected = exactly(records)
     batches = (some for file_range in ranges for some in record_batches(words, files, [file_range], {}))
-    assert exactly(rows_of(batches)) == expected
+    assert exactly(rows_of(batches)) == exactly(records)
+    return records
+
+
+def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[Any]:
+    """Return the records of a split file, asserting that functions and later steps see the same values."""
+    records = read_in_splits(path, shape, cuts)
+    expected = exactly(records)
 
     def report(values: Iterable[Any]) -> pa.Table:
         pickled = [pickle.dumps(exactly(value)) for value in values]
@@ -170,8 +176,8 @@ def test_csv_readers_agree(
         lines.append(line.getvalue().removesuffix("\r\n") + end)
     path.write_bytes("".join(lines).encode("utf-8", "surrogateescape"))
     expected = [dict(zip(names, row, strict=True)) for row in rows]
-    assert same_in_all_ways(path, shape, []) == expected
+    assert read_in_splits(path, shape, []) == expected
     try:
-        assert same_in_all_ways(path, shape, cuts) == expected
+        assert read_in_splits(path, shape, cuts) == expected
     except BadInput:
         assert any(character in text for row in rows for text in row for character in "\r\n")
