@@ -10,9 +10,6 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-import duckdb
-import pandas as pd
-import polars as pl
 import pyarrow.parquet as pq
 import pytest
 
@@ -122,6 +119,11 @@ def normalized(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("name", ["flat", "partitioned"])
 def test_duckdb_polars_and_pandas_read_the_same_rows(tables: dict[str, str], name: str) -> None:
+    # At the top, the workers of this module's jobs would import them too.
+    import duckdb
+    import pandas as pd
+    import polars as pl
+
     parts = f"{tables[name]}/**/*.parquet"
     assert normalized(duckdb.sql(f"from read_parquet('{parts}')").pl().to_dicts()) == EXPECTED
     assert normalized(pl.read_parquet(parts, hive_partitioning=True).to_dicts()) == EXPECTED

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-import polars as pl
 import psutil
 import pyarrow as pa
 import pytest
@@ -99,7 +98,9 @@ class Lake:
         scan = self.table().scan()
         return in_order((pa.table(scan) if self.kind == "delta" else scan.to_arrow()).to_pylist())
 
-    def polars(self) -> pl.LazyFrame:
+    def polars(self) -> Any:
+        import polars as pl
+
         return pl.scan_delta(self.name) if self.kind == "delta" else pl.scan_iceberg(self.table())
 
     def read(self, split_bytes: int = 1 << 20, tasks: int = 0, **options: Any) -> list[Row]:
