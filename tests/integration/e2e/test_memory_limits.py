@@ -18,7 +18,7 @@ pytestmark = pytest.mark.fresh_interpreters
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    settings = SETTINGS | {"worker.memory_bytes": 1000 << 20}
+    settings = SETTINGS | {"worker.memory_bytes": 600 << 20}
     with cluster_for(tmp_path_factory.mktemp("memory"), settings, masters=1, workers=1, slots=2) as cluster:
         yield cluster
 
@@ -32,7 +32,7 @@ def hold(mib: int, *, is_too_much: bool) -> dict[str, int]:
 
 def swallow(mib: int) -> dict[str, int]:
     try:
-        return hold(mib, is_too_much=mib > 1000 or jr.task().attempt == 0)
+        return hold(mib, is_too_much=mib > 600 or jr.task().attempt == 0)
     except Exception as error:
         # Free the memory, so that the worker has no reason to kill the process.
         traceback.clear_frames(error.__traceback__)
@@ -48,21 +48,21 @@ def translate(mib: int) -> dict[str, int]:
 
 @pytest.mark.parametrize(("function", "on_error"), [(swallow, "fail"), (translate, "skip"), (translate, "fail")])
 def test_caught_error_does_not_change_the_result(function, on_error: str, cluster: LocalCluster) -> None:
-    rows = jr.from_items([520]).map(function, on_error=on_error)
-    assert rows.collect(cluster=cluster.client) == [{"mib": 520}]
+    rows = jr.from_items([320]).map(function, on_error=on_error)
+    assert rows.collect(cluster=cluster.client) == [{"mib": 320}]
 
 
 def test_task_that_fits_no_worker_fails_and_leaves_nothing_to_resume(cluster: LocalCluster, tmp_path: Path) -> None:
-    rows = jr.from_items([1010]).map(swallow, memory="1000MiB")
-    message = r"/1: .*map\(swallow\).* uses [\d,]+ MiB .* 1,000 MiB.* Raise worker.memory_bytes"
+    rows = jr.from_items([610]).map(swallow, memory="600MiB")
+    message = r"/1: .*map\(swallow\).* uses [\d,]+ MiB .* 600 MiB.* Raise worker.memory_bytes"
     for resume in (False, True):
         with pytest.raises(jr.TaskError, match=message):
             rows.write_json(tmp_path / "out", cluster=cluster.client, resume=resume)
 
 
 def test_run_says_what_its_stage_has_learned(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
-    assert jr.from_items([520, 520]).map(swallow).count(cluster=cluster.client, mappers=2) == 2
-    assert "ran out of memory" in caplog.text and "1000MiB" in caplog.text
+    assert jr.from_items([320, 320]).map(swallow).count(cluster=cluster.client, mappers=2) == 2
+    assert "ran out of memory" in caplog.text and "600MiB" in caplog.text
 
 
 def test_result_that_cannot_fit_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
