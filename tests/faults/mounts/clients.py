@@ -3,17 +3,21 @@
 import tempfile
 from pathlib import Path
 
-from jobrunner.cluster import local
 from tests.support.clusters.testbed import Testbed
+from tests.support.preloading import client
+from tests.support.preloading.server import Request
 
 SHARED = Path("/mnt/shared")
 
 # A worker's command ends with its number. The tests themselves have client 0.
 _ON_OWN_CLIENT = f"""
-case "$*" in *" worker "*)
-    for number; do :; done
-    set -- unshare --mount sh -c 'umount -l {SHARED} && mount --bind /mnt/$0 {SHARED} && exec "$@"' $((number + 1)) "$@"
-esac
+import ctypes, runpy, subprocess, sys
+
+CLONE_NEWNS = 0x20000
+assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
+script = "mount --make-rprivate / && umount -l {SHARED} && mount --bind /mnt/$(($0 + 1)) {SHARED}"
+subprocess.run(["sh", "-c", script, sys.argv[-1]], check=True)
+runpy.run_module("jobrunner", run_name="__main__", alter_sys=True)
 """
 
 
@@ -27,8 +31,14 @@ def on_client(number: int, path: Path) -> Path:
 
 
 def pytest_configure() -> None:
-    # The preloader must not recognize the changed script, since its forks would share the tests' client.
-    import tests.support.preloading.client  # noqa: F401
+    popen_request = client._popen_request
 
-    local._WAIT_THEN_EXEC_SCRIPT = _ON_OWN_CLIENT + local._WAIT_THEN_EXEC_SCRIPT
+    def with_own_client(options: dict) -> Request | None:
+        request = popen_request(options)
+        if request is None or "worker" not in request.argv:
+            return request
+        start = request.argv.index("-m")
+        return request._replace(argv=[*request.argv[:start], "-c", _ON_OWN_CLIENT, *request.argv[start + 2 :]])
+
+    client._popen_request = with_own_client
     Testbed.new_output = lambda self: new_directory() / "out"
