@@ -25,6 +25,15 @@ CHROMIUM = os.environ.get("JOBRUNNER_CHROMIUM") or shutil.which("chromium") or s
 # This browser resolves it to localhost, simulating DNS rebinding.
 OTHER_NAME = "other.example"
 
+# Each context would load the popups of its address bar, for a CPU second. This list replaces that of Playwright, so it
+# repeats the features that affect these tests.
+DISABLED_FEATURES = (
+    "WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "WebUIOmniboxFullPopup", "SpareRendererForSitePerProcess",
+    "AvoidUnnecessaryBeforeUnloadCheckSync", "DestroyProfileOnBrowserClose", "HttpsUpgrades",
+    "HttpsFirstBalancedModeAutoEnable", "MediaRouter", "NetworkTimeServiceQuerying", "OptimizationHints",
+    "PaintHolding", "ThirdPartyStoragePartitioning",
+)  # fmt: skip
+
 # The machine may be busy with other tests.
 WAIT_MS = 60_000
 
@@ -41,7 +50,8 @@ def browser() -> Iterator[Browser]:
         pytest.skip("Chromium not found: install it or set JOBRUNNER_CHROMIUM")
     with sync_playwright() as playwright:
         rule = f"--host-resolver-rules=MAP {OTHER_NAME} 127.0.0.1"
-        found = playwright.chromium.launch(executable_path=CHROMIUM, args=[rule, "--disable-gpu"])
+        features = f"--disable-features={','.join(DISABLED_FEATURES)}"
+        found = playwright.chromium.launch(executable_path=CHROMIUM, args=[rule, features, "--disable-gpu"])
         yield found
         found.close()
 
