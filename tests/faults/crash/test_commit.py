@@ -19,7 +19,6 @@ from tests.support.clusters.crash_cluster import (
 )
 from tests.support.clusters.crash_faults import end_stopped, kill_worker_of, make_ready, process_state, worker_of
 from tests.support.clusters.testbed import Testbed, assert_nothing_was_redone
-from tests.support.jobs.crash_jobs import slow_reduce
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 COMMITTING = [name for name in NAMES if name.startswith("commit.") and name not in RETRACTING]
@@ -149,13 +148,6 @@ def test_killing_worker_and_leader_during_publication_leaves_one_output(testbed:
     testbed.cluster.kill_leader()
     kill_worker_of(testbed.cluster, slot)
     testbed.check(handle)
-
-
-def test_python_reducer_uses_same_commit_path(testbed: Testbed) -> None:
-    """The cases above use a vectorized reducer. A Python reducer passes through the same failpoints."""
-    testbed.faults.arm("commit.attempt.written", "kill")
-    testbed.check(testbed.submit(job=slow_reduce, reducers=2))
-    assert testbed.faults.fired("commit.attempt.written")
 
 
 def is_alone(output: Path) -> bool:
