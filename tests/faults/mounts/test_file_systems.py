@@ -42,8 +42,8 @@ def test_mounted_bucket_is_refused(tmp_path_factory: pytest.TempPathFactory) -> 
 @pytest.mark.parametrize("marks", ["not extended", pytest.param("extended", marks=pytest.mark.extended)])
 def test_glusterfs(marks: str, tmp_path: Path) -> None:
     require_root("glusterd", "ip", "mkfs.ext4", devices=("/dev/fuse", "/dev/loop-control"))
-    # The masters' decisions do not depend on the file system.
-    selection = [KILL_TESTS, "-m", marks, "-k", "not decision"]
+    # The loss of a leader does not depend on the file system.
+    selection = [KILL_TESTS, "-m", marks, "-k", "not leader"]
     run(*SERVE, "gluster", tmp_path, *WITH_CLIENTS, *selection, "--basetemp", tmp_path / "tests")
 
 
