@@ -26,12 +26,13 @@ def records() -> list[dict[str, object]]:
 @pytest.mark.parametrize("key", ["word", ["word"], ["n", "word"]])
 def test_order_equals_that_of_one_task(key: Any, descending: bool) -> None:
     rows = jr.from_items(records()).map(dict).sort(key, descending=descending)
-    assert rows.collect(**OPTIONS) == rows.collect(inline=True, mappers=1, reducers=1)
+    found = rows.collect(**OPTIONS)
+    assert found == rows.collect(inline=True, mappers=1, reducers=1)
 
     names = [key] if isinstance(key, str) else key
     complete = [row for row in records() if row.get("word") is not None]
     expected = sorted(complete, key=lambda row: [row[name] for name in names], reverse=descending)
-    assert [row for row in rows.collect(**OPTIONS) if row.get("word") is not None] == expected
+    assert [row for row in found if row.get("word") is not None] == expected
 
 
 @pytest.mark.parametrize("descending", [False, True])
