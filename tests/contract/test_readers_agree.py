@@ -150,7 +150,7 @@ def test_parquet_readers_agree(tmp_path_factory: pytest.TempPathFactory, data: s
     assert [[record[name] for record in records] for name in table.schema.names] == columns
 
 
-@settings(max_examples=50)
+@settings(max_examples=200)
 @given(
     st.integers(1, 3).flatmap(lambda width: st.lists(st.lists(texts, min_size=width, max_size=width), max_size=8)),
     borders,
