@@ -23,7 +23,8 @@ DAFT = Peer(packages=("daft==0.7.26",))
 DAFT_ON_RAY = Peer(packages=("daft[ray]==0.7.26", "ray==2.59.0", "pyarrow==25.0.1"))  # The newest that it allows.
 DATATROVE = Peer(packages=("datatrove==0.10.1", "orjson==3.13.0", "regex==2026.12.32"))
 DASK = Peer(packages=("dask==2026.11.0", "distributed==2026.11.0", *_PANDAS))
-RAY = Peer(packages=("ray[data]==2.61.0", *_PANDAS))
+# Without aiohttp, the threads of Ray Data race to import a part of fsspec that needs it, and a job fails now and then.
+RAY = Peer(packages=("ray[data]==2.61.0", "aiohttp==3.14.5", *_PANDAS))
 SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("java",))
 # Sail is tested with these versions of its client.
 SAIL = Peer(packages=("pysail==0.7.2", "pyspark-client==4.2.0", "pandas==2.3.3", "pyarrow==24.0.0", "numpy==2.4.6"))
