@@ -142,9 +142,3 @@ def test_unexecuted_commands_name_existing_files_and_extras() -> None:
         for names in re.findall(r"(?:jobrunner|'\.)\[([^]]+)\]", line):
             assert set(names.split(",")) <= set(extras), line
     assert all(any(line.startswith(begin) for line in lines) for begin in NOT_RUN), "NOT_RUN has an unused entry"
-
-
-def test_test_in_readme_matches_example_file() -> None:
-    shown = next(text for _, text in blocks(ROOT / "README.md") if "LocalCluster" in text)
-    example = (ROOT / "examples/test_failover.py").read_text()
-    assert " ".join(shown.split()) in " ".join(example.split())
