@@ -1,8 +1,8 @@
 """Measure jobrunner beside other systems, or beside another version of itself.
 
 A run installs the pinned systems, generates the data, lets the sides take turns, and checks that their answers agree.
-Tables give seconds unless a row names its unit. In parentheses is jobrunner's figure divided by that side's, so below
-1 jobrunner is faster. A dagger marks a much slower side, which ran only once.
+Tables of times give seconds unless a row names its unit. In parentheses is jobrunner's figure divided by that side's,
+so below 1 jobrunner is faster. A dagger marks a much slower side, which ran only once.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The README's chart. It is written as plain SVG, so that the same records give the same bytes on any machine."""
+"""The chart of the speed of nine workloads. It is plain SVG, so that the same records give the same bytes anywhere."""
 
 from collections.abc import Iterator
 from statistics import median
