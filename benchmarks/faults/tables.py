@@ -21,7 +21,7 @@ def full_tables(samples: Samples, sides: Sequence[str]) -> list[Table]:
 
 def short_table(samples: Samples, sides: Sequence[str]) -> Table:
     """Return what a killed driver costs, for the README."""
-    rows = [["System", "A reader sees", "Work repeated", "In a map-only job"]]
+    rows = [["System", "A reader sees", "Work repeated", "The same, without a shuffle"]]
     for side in sides:
         view = _view_cell(samples, side=side, fault="driver-late")
         repeats = [_repeat_cell(samples, side=side, fault=fault) for fault in ("driver-late", "map-only")]
