@@ -1,7 +1,6 @@
 """The outcomes of all systems as tables. A view is bold if it is neither the previous output nor the new one."""
 
 from collections.abc import Sequence
-from statistics import median_high
 
 from benchmarks.faults.job import FAULTS
 from benchmarks.faults.outcome import NEW_OUTPUT, NO_OUTPUT, OLD_OUTPUT, Outcome, View
@@ -21,7 +20,7 @@ def full_tables(samples: Samples, sides: Sequence[str]) -> list[Table]:
 
 def short_table(samples: Samples, sides: Sequence[str]) -> Table:
     """Return what a killed driver costs, for the README."""
-    rows = [["System", "A reader sees", "Work repeated", "The same, without a shuffle"]]
+    rows = [["System", "A reader sees", "Work repeated", "Work repeated, map-only job"]]
     for side in sides:
         view = _view_cell(samples, side=side, fault="driver-late")
         repeats = [_repeat_cell(samples, side=side, fault=fault) for fault in ("driver-late", "map-only")]
@@ -29,30 +28,37 @@ def short_table(samples: Samples, sides: Sequence[str]) -> Table:
     return rows
 
 
-def _outcome(samples: Samples, *, side: str, fault: str) -> Outcome | None:
-    figures = {
-        label: median_high(values[side])
-        for label, values in samples.items()
-        if label.startswith(f"{fault}:") and side in values
+def _outcomes(samples: Samples, *, side: str, fault: str) -> list[Outcome]:
+    """Return the outcome of each round."""
+    rounds = {
+        label: values[side] for label, values in samples.items() if label.startswith(f"{fault}:") and side in values
     }
-    return Outcome.from_figures(figures, fault) if figures else None
+    return [
+        Outcome.from_figures(dict(zip(rounds, figures, strict=True)), fault)
+        for figures in zip(*rounds.values(), strict=True)
+    ]
 
 
 def _view_cell(samples: Samples, *, side: str, fault: str) -> str:
-    outcome = _outcome(samples, side=side, fault=fault)
-    if outcome is None:
-        return ""
     previous_output = OLD_OUTPUT if FAULTS[fault].shuffles else NO_OUTPUT
-    text = _describe(outcome.after_fault)
-    return text if outcome.after_fault in (previous_output, NEW_OUTPUT) else f"**{text}**"
+    texts = []
+    for outcome in _outcomes(samples, side=side, fault=fault):
+        text = _describe(outcome.after_fault)
+        texts.append(text if outcome.after_fault in (previous_output, NEW_OUTPUT) else f"**{text}**")
+    return _alternatives(texts)
 
 
 def _repeat_cell(samples: Samples, *, side: str, fault: str) -> str:
-    outcome = _outcome(samples, side=side, fault=fault)
-    if outcome is None:
-        return ""
-    text = f"{outcome.repeated:.0f}%"
-    return text if outcome.at_end == NEW_OUTPUT else f"{text}, **and then {_describe(outcome.at_end)}**"
+    texts = []
+    for outcome in _outcomes(samples, side=side, fault=fault):
+        text = f"{outcome.repeated:.0f}%"
+        texts.append(text if outcome.at_end == NEW_OUTPUT else f"{text}, **and then {_describe(outcome.at_end)}**")
+    return _alternatives(texts)
+
+
+def _alternatives(texts: list[str]) -> str:
+    """Show all results of the rounds, because a median would hide a rare loss."""
+    return " or ".join(dict.fromkeys(texts))
 
 
 def _describe(view: View) -> str:

@@ -45,7 +45,9 @@ def report(name: str, record: Record) -> str:
     """Return a record as Markdown tables, with a caption."""
     tabulate = benchmark_named(name).tabulate
     tables = tabulate(record.samples, list(record.sides)) if tabulate else [_medians_and_ratios(record)]
-    return "\n\n".join([*map(_aligned, tables), _caption(name, record)])
+    rounds = f"{record.rounds} rounds" if tabulate else f"medians of {record.rounds} rounds"
+    caption = _caption(name, record, "one round" if record.rounds == 1 else rounds)
+    return "\n\n".join([*map(_aligned, tables), caption])
 
 
 def _medians_and_ratios(record: Record) -> Table:
@@ -100,9 +102,8 @@ def _aligned(rows: Table) -> str:
     return "\n".join(lines)
 
 
-def _caption(name: str, record: Record) -> str:
+def _caption(name: str, record: Record, rounds: str) -> str:
     machine = record.machine
-    rounds = "one round" if record.rounds == 1 else f"medians of {record.rounds} rounds"
     return (
         f"`python -m benchmarks run {name}`: {rounds} at commit {record.commit}, on {record.date}, "
         f"with {machine.cpus} CPUs ({machine.processor}) and {machine.memory_gib} GiB."

@@ -76,11 +76,15 @@ def test_fault_table_marks_what_a_reader_must_not_see(
     assert (views[1], repeats[1]) == (["system", cell], ["system", "12%"])
 
 
-def test_fault_table_reports_a_wrong_second_run() -> None:
-    figures = Outcome(after_fault=View(unreadable=100), at_end=View(new=25), repeated=0).figures("map-only")
-    views, repeats = full_tables({label: {"system": [value]} for label, value in figures.items()}, ["system", "other"])
-    assert views[1:] == [["system", "**an error**"], ["other", ""]]
-    assert repeats[1] == ["system", "0%, **and then 25% new**"]
+def test_fault_table_shows_a_loss_in_one_round_of_three() -> None:
+    good = Outcome(after_fault=View(), at_end=NEW_OUTPUT, repeated=0).figures("map-only")
+    bad = Outcome(after_fault=View(unreadable=100), at_end=View(new=25), repeated=0).figures("map-only")
+    samples = {label: {"system": [good[label], bad[label], good[label]]} for label in good}
+
+    views, repeats = full_tables(samples, ["system", "other"])
+
+    assert views[1:] == [["system", "nothing or **an error**"], ["other", ""]]
+    assert repeats[1] == ["system", "0% or 0%, **and then 25% new**"]
 
 
 @pytest.mark.extended
