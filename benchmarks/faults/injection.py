@@ -39,9 +39,12 @@ class Run:
         self._program = psutil.Process(self._process.pid)
         self.descendants: set[psutil.Process] = set()
 
-    def has_ended(self) -> bool:
+    def _find_descendants(self) -> None:
         with suppress(psutil.NoSuchProcess):
             self.descendants.update(self._program.children(recursive=True))
+
+    def has_ended(self) -> bool:
+        self._find_descendants()
         return self._process.poll() is not None
 
     def wait(self) -> int:
@@ -50,6 +53,9 @@ class Run:
         return self._process.returncode
 
     def kill(self) -> None:
+        with suppress(psutil.NoSuchProcess):
+            self._program.suspend()
+        self._find_descendants()
         _kill([self._program, *self.descendants])
         self._process.wait()
 

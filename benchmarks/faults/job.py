@@ -31,7 +31,7 @@ class Fault(NamedTuple):
     title: str
     action: Action
     stage: str  # The function whose last call waits for the fault.
-    # If false, the job is only the first function, and writes a new directory. Most checkpoints need such a job.
+    # If false, the job is only the first function, and writes a new directory, which suits every checkpoint.
     shuffles: bool = True
 
 

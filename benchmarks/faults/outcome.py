@@ -47,7 +47,7 @@ def read_view(output: Path, *, rows: int, is_delta: bool) -> View:
     """Read an output as another program would, without looking for a marker such as _SUCCESS."""
     try:
         ids = _read_ids(output, is_delta=is_delta)
-    except pa.ArrowInvalid:
+    except (pa.ArrowInvalid, OSError):
         return View(unreadable=100)
 
     distinct_ids = set(ids)
