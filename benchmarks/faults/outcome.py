@@ -3,10 +3,6 @@
 from pathlib import Path
 from typing import NamedTuple
 
-import pyarrow as pa
-import pyarrow.dataset
-from deltalake import DeltaTable
-
 from benchmarks.runner.definition import Figures
 
 
@@ -45,6 +41,8 @@ class Outcome(NamedTuple):
 
 def read_view(output: Path, *, rows: int, is_delta: bool) -> View:
     """Read an output as another program would, without looking for a marker such as _SUCCESS."""
+    import pyarrow as pa
+
     try:
         ids = _read_ids(output, is_delta=is_delta)
     except (pa.ArrowInvalid, OSError):
@@ -58,6 +56,9 @@ def read_view(output: Path, *, rows: int, is_delta: bool) -> View:
 
 
 def _read_ids(output: Path, *, is_delta: bool) -> list[int]:
+    import pyarrow.dataset
+    from deltalake import DeltaTable
+
     if not output.exists() or (is_delta and not DeltaTable.is_deltatable(str(output))):
         return []
     files = DeltaTable(output).file_uris() if is_delta else output
