@@ -19,6 +19,7 @@ import jobrunner as jr
 from jobrunner.cli.output.formatting import status_text
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
+from tests.support.jobs.gates import wait_at_gate
 from tests.support.pipelines.divided import DividedPipeline
 
 # Of the whole worker, so a task cannot be retried with more.
@@ -41,10 +42,7 @@ def test_states_of_a_custom_aggregate_are_built_again_after_a_worker_is_killed(t
             return left + right
 
         def finish(self, state: list[int]) -> list[int]:
-            while not gate.exists():
-                waiting.touch()
-                jr.task().progress()
-                time.sleep(0.02)
+            wait_at_gate(gate, waiting)
             return state
 
     groups = jr.from_items(range(400)).groupby(lambda n: n % 2).aggregate(numbers=InOrder(), count=jr.Count())
@@ -88,10 +86,7 @@ def test_key_filter_is_built_again_after_worker_and_leader_are_killed(tmp_path: 
     gate, waiting = tmp_path / "gate", tmp_path / "waiting"
 
     def hold(number: int) -> dict[str, int]:
-        while not gate.exists():
-            waiting.touch()
-            jr.task().progress()
-            time.sleep(0.02)
+        wait_at_gate(gate, waiting)
         return {"id": number}
 
     items = jr.from_items(range(400)).map(hold, schema=pa.schema({"id": "int64"}))
@@ -120,10 +115,7 @@ def test_records_of_mixed_types_survive_kills_and_resume(tmp_path: Path) -> None
         return {"id": number % 300, "value": [number, str(number), {number}, None][number // 100]}
 
     def hold_and_fail(row: object) -> None:
-        while not gate.exists():
-            waiting.touch()
-            jr.task().progress()
-            time.sleep(0.02)
+        wait_at_gate(gate, waiting)
         raise jr.NonRetryableError("a bug")
 
     names = jr.from_items([{"id": 7, "name": "seven"}])
@@ -290,10 +282,7 @@ def test_table_has_the_same_rows_in_the_same_order_after_its_shuffles_are_lost(t
     waiting = tmp_path / "waiting"
 
     def hold(number: int) -> int:
-        while not gate.exists():
-            waiting.touch()
-            jr.task().progress()
-            time.sleep(0.02)
+        wait_at_gate(gate, waiting)
         return number
 
     numbers = _numbers(tmp_path / "numbers")
@@ -433,10 +422,7 @@ def test_windows_of_a_partition_larger_than_memory_survive_a_lost_worker(tmp_pat
     gate, waiting = tmp_path / "gate", tmp_path / "waiting"
 
     def hold(batch: pa.RecordBatch) -> pa.RecordBatch:
-        while not gate.exists():
-            waiting.touch()
-            jr.task().progress()
-            time.sleep(0.02)
+        wait_at_gate(gate, waiting)
         return batch.drop_columns("text")
 
     ids = np.arange(HUGE_ROWS)

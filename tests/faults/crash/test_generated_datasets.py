@@ -1,7 +1,6 @@
 """Generated pipelines on a failing cluster. Workers import this module for each job, and with it DuckDB and pandas."""
 
 import random
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,9 +8,9 @@ from typing import Any
 
 import pytest
 
-import jobrunner as jr
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import cluster_for
+from tests.support.jobs.gates import wait_at_gate
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
 
@@ -28,10 +27,7 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
     gate, waiting = tmp_path / "gate", tmp_path / "waiting"
 
     def hold(row: Any) -> Any:
-        while not gate.exists():
-            waiting.touch()
-            jr.task().progress()
-            time.sleep(0.02)
+        wait_at_gate(gate, waiting)
         return row
 
     # The longest pipeline that has records cannot end before the faults.
