@@ -5,7 +5,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import psutil
 import pyarrow as pa
@@ -29,6 +29,9 @@ from jobrunner.support.ids import Token, job_id_from_number
 from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.spec.plan_values import CommitPlan, OutputPlan
 from tests.support.commits.commit_fixtures import key_named
+
+if TYPE_CHECKING:
+    import polars as pl
 
 KINDS = ("delta", "iceberg")
 Row = dict[str, Any]
@@ -98,7 +101,7 @@ class Lake:
         scan = self.table().scan()
         return in_order((pa.table(scan) if self.kind == "delta" else scan.to_arrow()).to_pylist())
 
-    def polars(self) -> Any:
+    def polars(self) -> "pl.LazyFrame":
         import polars as pl
 
         return pl.scan_delta(self.name) if self.kind == "delta" else pl.scan_iceberg(self.table())
