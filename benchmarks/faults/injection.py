@@ -3,10 +3,10 @@
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import psutil
 import pyarrow as pa
@@ -38,6 +38,12 @@ class Run:
         self._process = launch({"TMPDIR": scratch, "XDG_CACHE_HOME": scratch})
         self._program = psutil.Process(self._process.pid)
         self.descendants: set[psutil.Process] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.kill()
 
     def _find_descendants(self) -> None:
         with suppress(psutil.NoSuchProcess):
@@ -78,7 +84,7 @@ def run_trial(system: System, trial: Trial, launch: Launch) -> Figures:
 
     # Not within the trial's directory, where the paths of Ray's sockets would be too long.
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch, starting as cluster:
-        with _running(launch, scratch) as run:
+        with Run(launch, scratch) as run:
             hold_file = _wait_for_held_call(run, held_calls, trial.output)
             earlier_rows = {calls: set(calls.row_ids()) for calls in stages}
             _inject(fault.action, run, held_calls, hold_file, cluster)
@@ -88,7 +94,7 @@ def run_trial(system: System, trial: Trial, launch: Launch) -> Figures:
         after_fault = read_view(trial.output, rows=trial.size, is_delta=system.writes_delta)
 
         if after_fault != NEW_OUTPUT:
-            with _running(launch, scratch) as run:
+            with Run(launch, scratch) as run:
                 if status := run.wait():
                     raise BenchmarkError(f"the second run ended with status {status}")
 
@@ -104,15 +110,6 @@ def _write_old_output(system: System, trial: Trial) -> None:
     else:
         # jobrunner overwrites only its own outputs. To the others, this is a directory of Parquet files like any other.
         jr.from_arrow(old_rows).write_parquet(trial.output, inline=True)
-
-
-@contextmanager
-def _running(launch: Launch, scratch: str) -> Iterator[Run]:
-    run = Run(launch, scratch)
-    try:
-        yield run
-    finally:
-        run.kill()
 
 
 def _wait_for_held_call(run: Run, calls: Calls, output: Path) -> Path:
@@ -174,6 +171,7 @@ def _repeated_percent(earlier_rows: dict[Calls, set[int]]) -> float:
 
 
 def _wait_until(condition: Callable[[], bool], what: str) -> None:
+    """Poll slowly, since a condition may list all processes. The runner adds the log to a BenchmarkError."""
     deadline = time.monotonic() + _WAIT_S_MAX
     while not condition():
         if time.monotonic() > deadline:
