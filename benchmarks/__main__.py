@@ -6,6 +6,7 @@ so below 1 jobrunner is faster. A dagger marks a much slower side, which ran onl
 """
 
 import argparse
+import signal
 import sys
 import textwrap
 
@@ -125,11 +126,23 @@ def run_benchmarks(options: argparse.Namespace) -> int:
     return status
 
 
+def treat_signals_as_interrupts() -> None:
+    """Clean up after `kill` or a closed terminal as after Ctrl-C, since a trial's processes do not get the signal."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        # `nohup` ignores one.
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+
+
 def main() -> None:
     parser = make_parser()
     options = parser.parse_args()
+    treat_signals_as_interrupts()
+
     try:
         if options.command == "list":
+            # A reader such as `head` may exit first.
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             print_list()
         elif options.command == "pages":
             write_pages()
