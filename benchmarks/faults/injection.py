@@ -154,11 +154,18 @@ def _inject(action: Action, run: Run, calls: Calls, hold_file: Path, cluster: Lo
 
 def _kill(processes: Iterable[psutil.Process]) -> None:
     """Kill processes as a lost machine would. All stop first, so that none reacts to the death of another."""
-    processes = list(processes)
+    processes = [process for process in processes if not _is_resource_tracker(process)]
     for send_signal in (psutil.Process.suspend, psutil.Process.kill):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 send_signal(process)
+
+
+def _is_resource_tracker(process: psutil.Process) -> bool:
+    """Return whether this is the process of `multiprocessing` that deletes the others' semaphores, and then exits."""
+    with suppress(psutil.NoSuchProcess):
+        return "from multiprocessing.resource_tracker import main" in " ".join(process.cmdline())
+    return False
 
 
 def _repeated_percent(earlier_rows: dict[Calls, set[int]]) -> float:
