@@ -20,7 +20,7 @@ def full_tables(samples: Samples, sides: Sequence[str]) -> list[Table]:
 
 def short_table(samples: Samples, sides: Sequence[str]) -> Table:
     """Return what a killed driver costs, for the README."""
-    rows = [["System", "A reader sees", "Work repeated", "Work repeated, map-only job"]]
+    rows = [["System", "A reader sees", "Calls repeated", "Calls repeated, without a shuffle"]]
     for side in sides:
         view = _view_cell(samples, side=side, fault="driver-late")
         repeats = [_repeat_cell(samples, side=side, fault=fault) for fault in ("driver-late", "map-only")]
