@@ -11,7 +11,7 @@ from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, Dr
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import DELETED, StageRecord, TaskState
+from jobrunner.master.state.tasks import DELETED, AssignedAttempt, StageRecord, TaskState
 from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import MapOutputs, OutputPlace
@@ -58,8 +58,15 @@ class LossHistory:
         self._could_not_lend.update(id for id, job in state.active.items() if not job.may_lend())
         if isinstance(command, DropAttempts) and command.cause is EndCause.LOST_INPUT:
             for running in filter(None, map(state.assigned.by_token.get, command.tokens)):
-                if running.attempt.job not in self._could_not_lend and running.session not in self._drained:
+                if self._should_wait(state, running):
                     raise Broken(f"{running.attempt} is restarted, although it could have waited for its input")
+
+    def _should_wait(self, state: MasterState, running: AssignedAttempt) -> bool:
+        """Return whether an attempt whose input is lost has fetched data to keep, and can lend its slots meanwhile."""
+        _, stage = state.records_of(running.attempt)
+        reads_one_task = stage.index.inlet is not None
+        can_lend = running.attempt.job not in self._could_not_lend and running.session not in self._drained
+        return can_lend and not reads_one_task
 
     def applied(self, state: MasterState, entry: CommandEntry) -> None:
         if isinstance(entry.command, Assign):
