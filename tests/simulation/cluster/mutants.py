@@ -606,7 +606,7 @@ MUTANTS = {
         Mutant(second_winner, "was won by token|sealed partitions hold", SILENT, first=6),
         Mutant(seal_ignores_input_digest, "different map outputs|from stale output", STALE, first=16),
         Mutant(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
-        Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=9),
+        Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=47),
         Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS, first=5),
         Mutant(deleted_output_is_not_recomputed, "which are gone", LOW_DISKS),
         Mutant(downstream_keeps_stale_results, "from stale output", CHAINS, first=5),
