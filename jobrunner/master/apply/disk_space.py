@@ -72,6 +72,7 @@ def delete_input(state: MasterState, job: JobRecord, reader: StageRecord, partit
         for running in producer.attempts_of(partition):
             state.drop_attempt(running, EndCause.SUPERSEDED, "its only reader has finished")
         producer.cancel_rerun(partition)
+        job.clear_retry_state(producer, partition)
 
     if (
         producer.owner[partition] in state.sessions.live

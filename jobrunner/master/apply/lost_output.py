@@ -409,6 +409,7 @@ def _cancel_move(state: MasterState, job: JobRecord, stage: StageRecord, partiti
     for running in stage.attempts_of(partition):
         state.drop_attempt(running, EndCause.LOST_INPUT, "the output that it was to copy is lost")
     stage.cancel_rerun(partition)
+    job.clear_retry_state(stage, partition)
     job.version += 1
 
 

@@ -353,14 +353,7 @@ def _finish(
 
     stage.transition(item.attempt.partition, TaskEvent.FINISHED)
     disk_space.delete_input(state, job, stage, item.attempt.partition)
-    stage.memory.pop(item.attempt.partition, None)
-    if not stage.has_increased_memory:
-        job.enlarged_stages.pop(stage.spec.name, None)
-    stage.exhausted.pop(item.attempt.partition, None)
-    if (losses := job.losses.get(stage.spec.name)) is not None:
-        losses.pop(item.attempt.partition, None)
-        if not losses:
-            del job.losses[stage.spec.name]
+    job.clear_retry_state(stage, item.attempt.partition)
 
     job.add_attempt_event(item.attempt, state.at_ms, "done")
     job.version += 1

@@ -341,6 +341,18 @@ class JobRecord(msgspec.Struct, dict=True):
         losses = len(self.losses_of(stage, partition))
         return losses > 0 and losses >= min(LOSSES_BEFORE_ISOLATION, self.submit.rules.losses_max - 1)
 
+    def clear_retry_state(self, stage: StageRecord, partition: int) -> None:
+        """Forget the increased memory and the worker losses of a task that is done. They affect its whole stage."""
+        stage.memory.pop(partition, None)
+        if not stage.has_increased_memory:
+            self.enlarged_stages.pop(stage.spec.name, None)
+        stage.exhausted.pop(partition, None)
+
+        if (losses := self.losses.get(stage.spec.name)) is not None:
+            losses.pop(partition, None)
+            if not losses:
+                del self.losses[stage.spec.name]
+
     def transition(self, event: JobEvent) -> bool:
         """Apply an event and return whether the phase changed. May raise RequestRefused or ImpossibleEvent."""
         old_phase = self.phase

@@ -120,6 +120,25 @@ def test_rerun_is_cancelled_if_its_reader_finishes_with_the_lost_input() -> None
     run_to_end(chain, "decode", "score")
 
 
+def test_cancelled_rerun_forgets_its_worker_losses() -> None:
+    """They would keep its stage from queuing tasks at workers until the job ends."""
+    chain = Chain([DECODE, SCORE])
+    chain.end("decode")
+    running(chain, "score")
+    lost = chain.table("decode").outputs_at(chain.sessions[1])[0]
+    ((session, start),) = (pair for pair in chain.running("score") if pair[1].attempt.partition == lost)
+    result = chain.result(start)
+    chain.lose(1)
+    running(chain, "decode")
+    (rerun,) = chain.table("decode").attempts_of(lost)
+    chain.lose(chain.sessions.index(rerun.session))
+    job = chain.state.jobs[JOB]
+    assert lost in job.losses["decode"]
+
+    assert chain.report(session, result) == Verdict.WON
+    assert lost not in job.losses.get("decode", {})
+
+
 def test_other_rows_from_a_rerun_fail_the_job_if_a_sealed_task_has_read_the_old_ones() -> None:
     chain = Chain([DECODE, SCORE, replace(SCORE, name="copy")])
     chain.end("decode")

@@ -246,6 +246,16 @@ def test_copies_from_a_lost_worker_are_stopped() -> None:
     assert not chain.table("1-map").done
 
 
+def test_worker_lost_during_a_copy_does_not_count_against_the_rerun() -> None:
+    chain = in_second_hand_over()
+    job = chain.state.jobs[JOB]
+    chain.lose(0)
+    assert "2-map" in job.losses
+
+    chain.lose(1)
+    assert "2-map" not in job.losses
+
+
 def test_task_whose_copy_fails_runs_again_with_its_input() -> None:
     chain = in_second_hand_over()
     for session, start in chain.running("2-map"):
