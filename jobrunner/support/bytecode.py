@@ -118,7 +118,7 @@ def imports(code: CodeType, functions: Set[str]) -> Iterator[Import]:
                 yield Import(0, name, ())
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=4096)  # Each job asks about all of its modules and functions in turn.
 def imports_around_effects(code: CodeType) -> ImportOrder:
     """Divide the imports at assignments to an attribute or an item, and at call statements. Ignore nested code."""
     modules = list[str]()

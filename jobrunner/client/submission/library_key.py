@@ -18,6 +18,7 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.runtime.ipc import package_of
 from jobrunner.engine.shipping.bundle import Bundle
 from jobrunner.engine.shipping.loading.importing import is_installed, is_main_guard, parse_module
+from jobrunner.engine.shipping.packing.local_modules import MODULES_MAX
 from jobrunner.engine.shipping.packing.pickling import runs_top_level
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.support import bytecode
@@ -100,7 +101,7 @@ def _may_configure_before_import(
     return any(importers[name] > 1 for code in top_levels for name in libraries(imports[code].before_effect))
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=MODULES_MAX)
 def _top_level(source: bytes) -> CodeType:
     """Compile the statements that a worker's import of a module runs."""
     # The import reports a module that cannot be parsed, if the job needs it at all.
