@@ -611,7 +611,7 @@ MUTANTS = {
         Mutant(deleted_output_is_not_recomputed, "which are gone", LOW_DISKS),
         Mutant(downstream_keeps_stale_results, "from stale output", CHAINS, first=5),
         Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=0),
-        Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS, first=9),
+        Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS, first=0),
         Mutant(coalesced_task_reads_one_partition, "exactly once", BALANCED),
         Mutant(pieces_divide_both_sides, "exactly once", BALANCED, first=2),
         Mutant(followers_keep_their_number_of_tasks, "", BALANCED),
