@@ -21,6 +21,9 @@ _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
 # These share one JVM.
 _ON_HDFS = ("test_committers.py", "test_hdfs.py")
 
+# Its two thousand seeds share nothing, and would keep one process busy long after the others have finished.
+_UNGROUPED = Path(__file__).parent / "contract" / "test_datasets.py"
+
 _SIMULATION = Path(__file__).parent / "simulation"
 # These run before other tests have started threads: one forks pytest, and one observes the reads of all threads.
 _BEFORE_THREADS = ("test_committer_failpoints.py", "test_reuse.py")
@@ -184,7 +187,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             group = "before threads"
         elif item.path.parent == _WORKER:
             group = _WORKER
-        item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
+        elif item.path.name in _ON_HDFS:
+            group = "hdfs"
+        if item.path != _UNGROUPED:
+            item.add_marker(pytest.mark.xdist_group(str(group)))
         if item.get_closest_marker("extended") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(_EXTENDED_TIMEOUT_S))
 
