@@ -16,6 +16,7 @@ from benchmarks.runner.installation import CACHE, generated_data, source_tree
 from benchmarks.runner.pages import generated_files, report
 from benchmarks.runner.records import has_uncommitted_code, save_record
 from benchmarks.runner.rounds import install_sides, measure
+from jobrunner.support.system.signals import signals_as_interrupts
 
 _EXAMPLES = f"""examples:
   python -m benchmarks run wordcount                          one benchmark, with all of its sides
@@ -126,19 +127,11 @@ def run_benchmarks(options: argparse.Namespace) -> int:
     return status
 
 
-def treat_signals_as_interrupts() -> None:
-    """Clean up after `kill` or a closed terminal as after Ctrl-C, since a trial's processes do not get the signal."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        # `nohup` ignores one.
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
-
-
+# A trial's processes do not get these signals, so the runner must live to end them.
+@signals_as_interrupts()
 def main() -> None:
     parser = make_parser()
     options = parser.parse_args()
-    treat_signals_as_interrupts()
-
     try:
         if options.command == "list":
             # A reader such as `head` may exit first.
