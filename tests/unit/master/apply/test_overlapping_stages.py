@@ -8,7 +8,8 @@ from jobrunner.master.views.demand import slot_demand
 from jobrunner.protocol.client import JobState, StageSpec
 from jobrunner.protocol.stage_graph import pipelined_edges
 from jobrunner.protocol.values import ResourceRequest
-from jobrunner.protocol.worker import Verdict
+from jobrunner.protocol.worker import MapResult, OutputResult, Verdict
+from jobrunner.support.ids import SessionId
 from tests.support.masters.fake_cluster import JOB, waiting_for
 from tests.support.masters.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, stage
 from tests.support.masters.step_cluster import Chain
@@ -30,6 +31,17 @@ def finish(chain: Chain, name: str, partition: int, *, other: int = 0) -> Verdic
     ((session, start),) = (pair for pair in chain.running(name) if pair[1].attempt.partition == partition)
     del chain.held[session][start.token]
     return chain.report(session, chain.result(start, other))
+
+
+def lose_fetched_input(chain: Chain) -> tuple[int, SessionId, MapResult | OutputResult]:
+    """Lose an output that its reader has fetched. Return the task, and the reader's worker and unreported result."""
+    chain.end("decode")
+    running(chain, "score")
+    lost = chain.table("decode").outputs_at(chain.sessions[1])[0]
+    ((session, start),) = (pair for pair in chain.running("score") if pair[1].attempt.partition == lost)
+    result = chain.result(start)
+    chain.lose(1)
+    return lost, session, result
 
 
 def run_to_end(chain: Chain, *names: str) -> None:
@@ -107,12 +119,7 @@ def test_other_rows_from_a_rerun_restart_only_the_task_that_reads_them() -> None
 
 def test_rerun_is_cancelled_if_its_reader_finishes_with_the_lost_input() -> None:
     chain = Chain([DECODE, SCORE])
-    chain.end("decode")
-    running(chain, "score")
-    lost = chain.table("decode").outputs_at(chain.sessions[1])[0]
-    ((session, start),) = (pair for pair in chain.running("score") if pair[1].attempt.partition == lost)
-    result = chain.result(start)
-    chain.lose(1)
+    lost, session, result = lose_fetched_input(chain)
     assert lost in running(chain, "decode")
 
     assert chain.report(session, result) == Verdict.WON
@@ -123,12 +130,7 @@ def test_rerun_is_cancelled_if_its_reader_finishes_with_the_lost_input() -> None
 def test_cancelled_rerun_forgets_its_worker_losses() -> None:
     """They would keep its stage from queuing tasks at workers until the job ends."""
     chain = Chain([DECODE, SCORE])
-    chain.end("decode")
-    running(chain, "score")
-    lost = chain.table("decode").outputs_at(chain.sessions[1])[0]
-    ((session, start),) = (pair for pair in chain.running("score") if pair[1].attempt.partition == lost)
-    result = chain.result(start)
-    chain.lose(1)
+    lost, session, result = lose_fetched_input(chain)
     running(chain, "decode")
     (rerun,) = chain.table("decode").attempts_of(lost)
     chain.lose(chain.sessions.index(rerun.session))
