@@ -287,10 +287,12 @@ def test_row_that_does_not_fit_the_schema_names_the_field(misfit: dict[str, Any]
         table_of([{"id": 1}, {"id": 1} | misfit], jr.Parquet(schema=SCHEMA))
 
 
-def test_rows_do_not_import_pandas() -> None:
-    """The import takes longer than a short task."""
+def test_rows_and_reduces_do_not_import_pandas() -> None:
+    """pyarrow imports it, if installed, to convert some arguments. That takes longer than a short task."""
     code = (
         "import sys, datetime as d, jobrunner as jr; from jobrunner.testing import run_inline; "
+        "job = jr.Job(map=lambda line: [(line, 1)], reduce=lambda key, values: [(key, sum(values))]); "
+        "assert run_inline(job, ['a', 'b', 'a']) == [('a', 2), ('b', 1)]; "
         "row = {'a': 1, 'b': 'x', 'c': [0.5, None], 'd': d.date.today(), 'e': d.datetime.now(), 'f': {'g': True}}; "
         "[run_inline(jr.Job(map=lambda line: [row, {'a': 0.5, 'd': None}], output_format=kind(partition_by='d')), 'x') "
         "for kind in (jr.Parquet, jr.Csv, jr.JsonLines)]; print('pandas' in sys.modules)"
