@@ -46,9 +46,9 @@ def translate(mib: int) -> dict[str, int]:
     return row
 
 
-@pytest.mark.parametrize(("function", "on_error"), [(swallow, "fail"), (translate, "skip"), (translate, "fail")])
-def test_caught_error_does_not_change_the_result(function, on_error: str, cluster: LocalCluster) -> None:
-    rows = jr.from_items([320]).map(function, on_error=on_error)
+@pytest.mark.parametrize("on_error", ["skip", "fail"])
+def test_translated_error_does_not_change_the_result(on_error: str, cluster: LocalCluster) -> None:
+    rows = jr.from_items([320]).map(translate, on_error=on_error)
     assert rows.collect(cluster=cluster.client) == [{"mib": 320}]
 
 
@@ -60,8 +60,10 @@ def test_task_that_fits_no_worker_fails_and_leaves_nothing_to_resume(cluster: Lo
             rows.write_json(tmp_path / "out", cluster=cluster.client, resume=resume)
 
 
-def test_run_says_what_its_stage_has_learned(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
-    assert jr.from_items([320, 320]).map(swallow).count(cluster=cluster.client, mappers=2) == 2
+def test_swallowed_error_changes_no_result_and_the_run_says_what_its_stage_has_learned(
+    cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert jr.from_items([320, 320]).map(swallow).collect(cluster=cluster.client, mappers=2) == [{"mib": 320}] * 2
     assert "ran out of memory" in caplog.text and "600MiB" in caplog.text
 
 
