@@ -35,11 +35,12 @@ def words(tmp_path: Path) -> Path:
 
 
 def test_run_without_output_prints_result(words: Path) -> None:
-    """Stdout contains only pairs, function output goes to stderr, and no directory is left behind."""
+    """Stdout contains only pairs, function output goes to stderr once, and no directory is left behind."""
     environment = {**os.environ, "TMPDIR": str(words)}
     command = [*RUN, "job.py", "in.txt", "--masters", "1", "--reducers", "1"]
     done = subprocess.run(command, cwd=words, env=environment, capture_output=True, text=True, check=True)
-    assert done.stdout == "a\t1\nb\t2\n" and "seen b a b\n" in done.stderr
+    assert done.stdout == "a\t1\nb\t2\n"
+    assert [line for line in done.stderr.splitlines() if "seen" in line] == ["[map/0/0] seen b a b"]
     assert sorted(path.name for path in words.iterdir() if path.name != "__pycache__") == ["in.txt", "job.py"]
 
 

@@ -16,8 +16,7 @@ def words(line):
     print("saw", line)
     return [(word, 1) for word in line.split()]
 
-job = jr.Job(map=words, reduce=jr.Sum())
-ordered = jr.Job(map=words, reduce=jr.Sum(), partition=jr.TotalOrder())
+job = jr.Job(map=words, reduce=jr.Sum(), partition=jr.TotalOrder())
 """
 
 LOGGING = """
@@ -45,21 +44,12 @@ def run_python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
-def count_words(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    (directory / "words.txt").write_text("b a\n")
-    (directory / "count.py").write_text(WORD_COUNT)
-    return run_python(directory, "-m", "jobrunner", "run", *options, "words.txt", "--masters", "1", "--reducers", "2")
-
-
-def test_command_shows_each_printed_line_once(tmp_path: Path) -> None:
-    done = count_words(tmp_path, "count.py:job")
-
-    assert sorted(done.stdout.splitlines()) == ["a\t1", "b\t1"]
-    assert [line for line in done.stderr.splitlines() if "saw" in line] == ["[map/0/0] saw b a"]
-
-
 def test_prints_during_sampling_stay_out_of_the_result(tmp_path: Path) -> None:
-    assert count_words(tmp_path, "count.py:ordered").stdout == "a\t1\nb\t1\n"
+    (tmp_path / "words.txt").write_text("b a\n")
+    (tmp_path / "count.py").write_text(WORD_COUNT)
+    done = run_python(tmp_path, "-m", "jobrunner", "run", "count.py", "words.txt", "--masters", "1", "--reducers", "2")
+
+    assert done.stdout == "a\t1\nb\t1\n"
 
 
 def test_unfinished_line_of_an_isolated_call_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
