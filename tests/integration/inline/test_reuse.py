@@ -407,7 +407,7 @@ def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) ->
     with pytest.raises(SpecError, match="depends_on= names 'tables', but there is no such"):
         project.run()
     with pytest.raises(SpecError, match=r"depends_on= must be a list of paths"):
-        read_text("in").write_text("out", depends_on="tables")
+        read_text("in").write_text("out", depends_on="tables", inline=True)
     project.write("tables/a", "")
     project.run()
     assert sum(project.resume().reused.values()) == 4

@@ -1,6 +1,7 @@
 """The equivalents of Spark's RDD methods in docs/reference/migrating.md run, and give what those methods give."""
 
 import re
+from collections.abc import Iterator
 from operator import neg
 from pathlib import Path
 from typing import Any
@@ -56,12 +57,11 @@ ELSEWHERE = {"setup()", "close()", "counter()", "join(broadcast=True)", "job = d
 
 
 @pytest.fixture(autouse=True)
-def inline(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def inline(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     """Run the jobs in this process."""
     monkeypatch.chdir(tmp_path)
-    for name in ("collect", "count", "take", "write"):
-        method = getattr(jr.Dataset, name)
-        monkeypatch.setattr(jr.Dataset, name, lambda *given, run=method, **more: run(*given, **more | {"inline": True}))
+    with jr.configure(inline=True):
+        yield
 
 
 @pytest.mark.parametrize(("source", "expected"), CASES)

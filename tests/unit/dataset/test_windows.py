@@ -105,7 +105,7 @@ def test_overflow_does_not_name_a_hidden_column(has_schema: bool) -> None:
     rows = table if has_schema else table.map(dict)
     window = jr.Sum("n").over(c("n") % 2)
     with pytest.raises(jr.TaskError, match=re.escape(f"{window} is {2**63}, which overflows")):
-        rows.select(x=window).collect()
+        rows.select(x=window).collect(inline=True)
 
 
 @pytest.mark.parametrize(
