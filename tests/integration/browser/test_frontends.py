@@ -18,7 +18,7 @@ from jobrunner.cluster.directory import free_ports
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import OTHER_NAME, WAIT_MS, aside
 
-JOBRUNNER = Path(sys.executable).with_name("jobrunner")
+JOBRUNNER = [sys.executable, "-m", "jobrunner"]
 STATUS = "path => fetch(path, {credentials: 'include'}).then(answer => answer.status, () => 'hidden')"
 
 
@@ -31,7 +31,7 @@ def close_pages(browser: Browser) -> Iterator[None]:
 
 
 def address_of_ui(directory: Path, *options: str) -> str:
-    command = [JOBRUNNER, "ui", "--no-browser", "--dir", directory, *options]
+    command = [*JOBRUNNER, "ui", "--no-browser", "--dir", directory, *options]
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
 
 
@@ -142,7 +142,7 @@ def test_dns_rebinding_is_rejected(browser: Browser, cluster: LocalCluster) -> N
 @pytest.mark.extended
 def test_revoking_token_signs_out_browsers(browser: Browser, cluster: LocalCluster) -> None:
     def command(*words: str) -> str:
-        given = [JOBRUNNER, "token", *words, "--dir", cluster.directory]
+        given = [*JOBRUNNER, "token", *words, "--dir", cluster.directory]
         return subprocess.run(given, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
 
     page = browser.new_page()
@@ -175,7 +175,7 @@ def closed_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
 
 
 def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, closed_cluster: LocalCluster) -> None:
-    command = [JOBRUNNER, "ui", "--no-browser", "--role", "view", "--dir", closed_cluster.directory]
+    command = [*JOBRUNNER, "ui", "--no-browser", "--role", "view", "--dir", closed_cluster.directory]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
         assert serving.stdout is not None
         page = sign_in(browser, serving.stdout.readline().strip())

@@ -31,6 +31,7 @@ import jobrunner as jr
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.support.docs.documentation import ROOT, blocks, clone, read
+from tests.support.preloading.forked_python import FORKED_PYTHON
 from tests.support.programs.downloads import MODEL_LIBRARIES, environment_with
 from tests.support.programs.logrotate import rotate
 from tests.support.stores.postgres import postgres
@@ -184,11 +185,11 @@ def test_duplicate_customers_are_found_although_the_program_is_killed(tmp_path: 
     program = block("duplicate-customers.md", "python").replace("examples/", f"{ROOT}/examples/")
     test_of_convergence = "    if labels.filter"
     kill = "    if number == 1:\n        import os\n        os.kill(os.getpid(), 9)\n"
-    killed = [sys.executable, "-c", program.replace(test_of_convergence, kill + test_of_convergence)]
+    killed = [*FORKED_PYTHON, program.replace(test_of_convergence, kill + test_of_convergence)]
     assert subprocess.run(killed, cwd=tmp_path, check=False).returncode == -signal.SIGKILL
     finished_rounds = {path: path.stat().st_mtime_ns for path in tmp_path.glob("rounds/*/part-*")}
 
-    subprocess.run([sys.executable, "-c", program.replace('shutil.rmtree("rounds")', "")], cwd=tmp_path, check=True)
+    subprocess.run([*FORKED_PYTHON, program.replace('shutil.rmtree("rounds")', "")], cwd=tmp_path, check=True)
     assert finished_rounds and finished_rounds == {path: path.stat().st_mtime_ns for path in finished_rounds}
     customers = pyarrow.parquet.read_table(tmp_path / "customers").sort_by("id")
     assert customers["customer"].to_pylist() == [1, 1, 1, 1, 5, 5, 7]
@@ -470,13 +471,14 @@ def test_web_logs_load_once_over_six_nights_with_a_kill(tmp_path: Path) -> None:
     # An inline run is one process, so the failpoint kills the whole load.
     program = block("web-logs.md", "python").replace('mode="append"', 'mode="append", inline=True')
     (tmp_path / "load_logs.py").write_text(program)
+    command = [*FORKED_PYTHON, "import runpy; runpy.run_path('load_logs.py', run_name='__main__')", "nginx"]
     for night in range(6):
         log.write_text("".join(map(line.format, pages[night::6])))
         rotate(log, night, ["compress", "delaycompress", "notifempty", "create"])
         log.write_text(line.format("/live"))
         failpoints = "table.publish.before=kill" if night == 3 else ""
         environment = os.environ | {"JOBRUNNER_FAILPOINTS": failpoints}
-        load = subprocess.run([sys.executable, "load_logs.py", "nginx"], cwd=tmp_path, env=environment, check=False)
+        load = subprocess.run(command, cwd=tmp_path, env=environment, check=False)
         assert load.returncode == (-signal.SIGKILL if failpoints else 0)
 
     assert delta_rows(tmp_path / "lake/requests", "page") == [(page,) for page in pages]
