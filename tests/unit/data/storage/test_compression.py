@@ -7,6 +7,7 @@ import itertools
 import lzma
 import random
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,8 @@ def by_arrow(kind: str) -> Callable[[bytes], bytes]:
 
 
 KINDS: dict[str, Callable[[bytes], bytes]] = {
-    ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress, ".zst": by_arrow("zstd"), ".lz4": by_arrow("lz4"),
+    ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": partial(lzma.compress, preset=0),
+    ".zst": by_arrow("zstd"), ".lz4": by_arrow("lz4"),
 }  # fmt: skip
 
 
