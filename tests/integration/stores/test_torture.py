@@ -14,7 +14,7 @@ from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
 from tests.support.clusters.store_torture import KILLED, Poller, StoreTestbed, testbed_on
 from tests.support.clusters.stored_files import files_containing
-from tests.support.stores.servers import StoreServer
+from tests.support.stores.servers import SECRET, StoreServer
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 ZOMBIES = [
@@ -124,7 +124,7 @@ def test_refused_publication_is_withdrawn_despite_crashes(torn: StoreTestbed) ->
     assert torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
 
 
-def test_worker_and_leader_killed_during_publication_leave_one_output(torn: StoreTestbed) -> None:
+def test_worker_and_leader_killed_during_publication_leave_one_output_and_no_secret(torn: StoreTestbed) -> None:
     """Both die between the final request and its report."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.after", "pause")
@@ -136,11 +136,6 @@ def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Stor
         status = handle.ended(120, cleanup=True)
     torn.check_output(status)
 
-
-def test_credentials_appear_in_no_cluster_files(torn: StoreTestbed, seaweed_server: StoreServer) -> None:
-    """Logs, master state and manifests are visible to users without write access to the store."""
-    path = torn.new_output()
-    torn.check_output(torn.submit(path).ended(120, cleanup=True))
-    secret = seaweed_server.env["AWS_SECRET_ACCESS_KEY"].encode()
-    assert files_containing(torn.cluster.directory, secret) == []
-    assert secret not in torn.store.read(f"{path}/_SUCCESS")[0]
+    # Logs, master state and manifests are visible to users without write access to the store.
+    assert files_containing(torn.cluster.directory, SECRET.encode()) == []
+    assert SECRET.encode() not in torn.store.read(f"{path}/_SUCCESS")[0]
