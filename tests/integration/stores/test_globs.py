@@ -6,9 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import duckdb
 import fsspec
-import polars as pl
 import pytest
 
 from jobrunner import Client, Job, open_output
@@ -36,6 +34,9 @@ def cluster(seaweed_server: StoreServer, points: Path) -> Iterator[LocalCluster]
 
 def reader_of(lake: str, server: StoreServer) -> Callable[[], list[str]]:
     """Return a function that returns the keys that both libraries read."""
+    import duckdb
+    import polars as pl
+
     glob, database = f"{lake}/**/*.parquet", duckdb.connect()
     options: Any = None
     if lake.startswith("s3:"):
@@ -73,6 +74,8 @@ def test_globs_find_no_unfinished_or_replaced_part(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    import polars as pl
+
     for variable, value in seaweed_server.env.items():
         monkeypatch.setenv(variable, value)
     lake = str(tmp_path / "lake") if kind == "directory" else f"s3://test/lake-{kind}"

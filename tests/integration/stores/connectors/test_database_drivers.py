@@ -21,8 +21,6 @@ psycopg = pytest.importorskip("psycopg")
 psycopg2 = pytest.importorskip("psycopg2")
 duckdb = pytest.importorskip("duckdb")
 sqlalchemy = pytest.importorskip("sqlalchemy")
-adbc = pytest.importorskip("adbc_driver_duckdb.dbapi")
-adbc_postgresql = pytest.importorskip("adbc_driver_postgresql.dbapi")
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
 ROWS = [
@@ -50,6 +48,10 @@ def execute(connect: Callable, *statements: str) -> None:
 
 @pytest.fixture(scope="module")
 def drivers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Callable]]:
+    # These import pandas and Polars, which the workers do not need.
+    adbc = pytest.importorskip("adbc_driver_duckdb.dbapi")
+    adbc_postgresql = pytest.importorskip("adbc_driver_postgresql.dbapi")
+
     file = str(tmp_path_factory.mktemp("duckdb") / "shop.duckdb")
     with mariadb() as socket, postgres() as server:
         drivers = {
