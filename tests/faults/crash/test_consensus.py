@@ -8,7 +8,6 @@ import resource
 import signal
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -26,6 +25,7 @@ from tests.faults.crash import hostile
 from tests.faults.linearizability import faults
 from tests.faults.linearizability.proxy import OTHERS
 from tests.faults.linearizability.world import World, end_of, world
+from tests.support.preloading.forked_python import FORKED_PYTHON
 
 # Twice the default, so that a busy machine does not cause spurious elections.
 ELECTION_S = 1.0
@@ -209,7 +209,7 @@ with Client(sys.argv[1], token=sys.argv[2]) as client:
 def test_paused_holder_knows_its_lock_is_lost(running: World, tmp_path: Path) -> None:
     """A waiter has the lock by then, so the old holder must not consider it held even briefly after resuming."""
     addresses = ",".join(daemon.address for daemon in running.cluster.masters)
-    command = [sys.executable, "-c", BELIEVER, addresses, running.cluster._cluster.token]
+    command = [*FORKED_PYTHON, BELIEVER, addresses, running.cluster._cluster.token]
     with open(tmp_path / "lines", "wb") as lines, new_client(running) as client:
         holder = subprocess.Popen(command, stdout=lines)
         try:

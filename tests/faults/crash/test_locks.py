@@ -17,6 +17,7 @@ from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, OutputBusy
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for, make_text
 from tests.support.jobs.crash_jobs import wordcount
+from tests.support.preloading.forked_python import FORKED_PYTHON
 
 HOLDER = """
 import sys, time
@@ -62,7 +63,7 @@ def alive(pid: int) -> bool:
 def test_lock_of_killed_holder_is_regranted_after_ttl_and_delay(cluster: LocalCluster, client: Client) -> None:
     """An early handover could race with the holder's last writes, but kill -9 must not block the lock forever."""
     holder = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, str(cluster.directory), "6", "1"], stdout=subprocess.PIPE, text=True
+        [*FORKED_PYTHON, HOLDER, str(cluster.directory), "6", "1"], stdout=subprocess.PIPE, text=True
     )
     try:
         assert holder.stdout is not None

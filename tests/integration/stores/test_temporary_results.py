@@ -13,6 +13,7 @@ from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.data.storage.temporary import new_temporary_url
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
+from tests.support.preloading.forked_python import FORKED_PYTHON
 
 
 @pytest.fixture(params=["disk", "s3"])
@@ -58,7 +59,7 @@ def test_workers_delete_the_result_of_a_killed_client_after_its_job(root: str, t
     with cluster_for(tmp_path, settings, masters=1, workers=1) as cluster:
         # With so short a limit, a sweep could come before the job is submitted.
         cluster.kill_worker()
-        with subprocess.Popen([sys.executable, "-c", WAITING_CLIENT, tmp_path / "go", cluster.directory]) as client:
+        with subprocess.Popen([*FORKED_PYTHON, WAITING_CLIENT, tmp_path / "go", cluster.directory]) as client:
             wait_until(cluster.client.jobs, what="the submission")
             client.kill()
         cluster.start_missing()
