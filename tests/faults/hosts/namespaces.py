@@ -114,6 +114,12 @@ class Host:
         assert not (check and process.returncode), f"{self.name}: {command}: {process.returncode}\n{stdout}{stderr}"
         return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
 
+    def received_bytes(self) -> int:
+        """Return how much the host has received from other hosts since it was powered on."""
+        assert self._init is not None, f"{self.name} is powered off"
+        _, _, counters = Path(f"/proc/{self._init.pid}/net/dev").read_text().partition("eth0:")
+        return int(counters.split()[0])
+
     def mount(self) -> None:
         """Mount the shared directory, including for running processes."""
         self.run(f"mount --bind {_MACHINE}/shared {SHARED}")

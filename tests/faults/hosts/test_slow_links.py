@@ -1,6 +1,5 @@
 """Three workers on separate hosts, whose links are limited by `tc`."""
 
-import json
 from collections.abc import Iterator
 from random import Random
 
@@ -63,8 +62,7 @@ def limit_sending(host: Machine, *, megabits: float) -> None:
 
 
 def received_bytes(cluster: Deployment) -> dict[str, int]:
-    links = {name: json.loads(cluster[name].run("ip -json -s link show eth0").stdout) for name in "bcd"}
-    return {name: link["stats64"]["rx"]["bytes"] for name, (link,) in links.items()}
+    return {name: cluster[name].received_bytes() for name in "bcd"}
 
 
 @pytest.mark.parametrize("victim", ["reader", pytest.param("source", marks=pytest.mark.extended)])
