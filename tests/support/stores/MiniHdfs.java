@@ -12,6 +12,8 @@ public class MiniHdfs {
         settings.set("dfs.blocksize", "65536");
         settings.set("dfs.namenode.fs-limits.min-block-size", "0");
         settings.set("dfs.heartbeat.interval", "1");
+        // By default, an idle NameNode looks for deleted blocks a hundred times a second.
+        settings.set("dfs.namenode.block.deletion.unlock.interval.ms", "1000");
         settings.set("ipc.client.connect.retry.interval", "100");
         MiniDFSCluster cluster = new MiniDFSCluster.Builder(settings, new File(arguments[0])).numDataNodes(2).build();
         System.out.println("ready " + cluster.getNameNodePort() + " " + cluster.getNameNode().getHttpAddress().getPort());
