@@ -84,6 +84,7 @@ class Project:
     def __init__(self, home: Path) -> None:
         self.home, self.store = home, DirectoryStore(str(home / "finished"))
         self._runs = count()
+        self._other_modules = set(sys.modules)
         for number in range(4):
             self.write(f"in/{number}.txt", f"a {number}\nb {number + 10}\nc {number + 20}\n")
 
@@ -98,8 +99,8 @@ class Project:
 
     def unload(self) -> None:
         prefix = f"{self.home}/"
-        for name, module in sys.modules.copy().items():
-            if str(vars(module).get("__file__")).startswith(prefix):
+        for name in set(sys.modules) - self._other_modules:
+            if str(vars(sys.modules[name]).get("__file__")).startswith(prefix):
                 del sys.modules[name]
         importlib.invalidate_caches()
         linecache.clearcache()
