@@ -28,6 +28,7 @@ def built(name: str, files: dict[str, str], command: list[str]) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (directory / "done").exists():
             for file, text in files.items():
+                (directory / file).parent.mkdir(exist_ok=True)
                 (directory / file).write_text(text)
             result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
             assert result.returncode == 0, result.stdout + result.stderr

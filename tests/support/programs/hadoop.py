@@ -18,7 +18,8 @@ CLIENT = (f"org.apache.hadoop:hadoop-client-minicluster:{VERSION}",)
 
 # These come without their own dependencies, which would include a second Hadoop.
 STREAMING = (f"org.apache.hadoop:hadoop-streaming:{STREAMING_VERSION}", "commons-cli:commons-cli:1.2")
-JAVA = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")  # For short runs, this halves the CPU time.
+_SHORT_RUN_OPTIONS = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")  # They halve the CPU time of a short run.
+JAVA = ("java", *_SHORT_RUN_OPTIONS)
 
 _NO_DEPENDENCIES = "<exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>"
 
@@ -38,11 +39,14 @@ def class_path(artifacts: Sequence[str] = CLIENT, *, alone: Sequence[str] = (), 
     )
     pom = f"<project>{project}<dependencies>{dependencies}</dependencies></project>"
     fetch = ["mvn", "-B", "-q", "dependency:copy-dependencies", "-DoutputDirectory=."]
-    jars = built("hadoop", {"pom.xml": pom}, fetch) / "*"
+    jars = built("hadoop", {"pom.xml": pom, ".mvn/jvm.config": " ".join(_SHORT_RUN_OPTIONS)}, fetch) / "*"
     if not sources:
         return str(jars)
+
     texts = {source.name: source.read_text() for source in sources}
-    return f"{built('classes', texts, ['javac', '-nowarn', '-proc:none', '-cp', str(jars), *texts])}{os.pathsep}{jars}"
+    jvm_options = [f"-J{option}" for option in _SHORT_RUN_OPTIONS]
+    classes = built("classes", texts, ["javac", *jvm_options, "-nowarn", "-proc:none", "-cp", str(jars), *texts])
+    return f"{classes}{os.pathsep}{jars}"
 
 
 def _dependency(artifact: str, *, is_alone: bool) -> str:
