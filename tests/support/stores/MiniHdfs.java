@@ -15,6 +15,8 @@ public class MiniHdfs {
         // By default, an idle NameNode looks for deleted blocks a hundred times a second.
         settings.set("dfs.namenode.block.deletion.unlock.interval.ms", "1000");
         settings.set("ipc.client.connect.retry.interval", "100");
+        // An idle connection outlives a restart of the NameNode, and would fail a later test's read through WebHDFS.
+        settings.set("ipc.client.connection.maxidletime", "0");
         MiniDFSCluster cluster = new MiniDFSCluster.Builder(settings, new File(arguments[0])).numDataNodes(2).build();
         System.out.println("ready " + cluster.getNameNodePort() + " " + cluster.getNameNode().getHttpAddress().getPort());
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
