@@ -68,6 +68,12 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
     if replace:
         torn.submit(path).ended(120, cleanup=True)
 
+    # The stale worker of an earlier test repeats its job's cleanup, and could reach the failpoint first.
+    if point == "commit.cleanup.trash":
+        for worker in torn.cluster.workers:
+            torn.cluster.kill_worker(worker)
+        torn.ready(workers=2)
+
     torn.faults.arm(point, "pause")
     with Poller(torn.store, path, torn.text.counts, replaces=replace):
         handle = torn.submit(path, replace=replace)
