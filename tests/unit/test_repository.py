@@ -196,24 +196,17 @@ def test_importing_jobrunner_is_cheap() -> None:
 
 @pytest.mark.long
 def test_submitter_imports_neither_arrow_nor_pydantic(tmp_path: Path) -> None:
-    """Each import takes a tenth of a tiny job's run time, and the worker's fork server imports Arrow anyway.
-
-    Without settings, no other process of the run imports pydantic either.
-    """
+    """Each import takes a tenth of a tiny job's run time, and the worker's fork server imports Arrow anyway."""
     (tmp_path / "in.txt").write_text("a b a\n")
-    (tmp_path / "pydantic.py").write_text(f"open({str(tmp_path / 'imported')!r}, 'w')")
     code = (
         "import atexit, sys, jobrunner.cli; "
         "atexit.register(lambda: print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])); "
         "jobrunner.cli.main()"
     )
     arguments = ["run", ROOT / "examples/wordcount.py", tmp_path / "in.txt", "--output", tmp_path / "out"]
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
-    command = [sys.executable, "-c", code, *arguments]
-    result = subprocess.run(command, capture_output=True, text=True, env=env, check=True)
+    result = subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, text=True, check=True)
     assert result.stdout.splitlines()[-1] == "[]"
     assert (tmp_path / "out/_SUCCESS").exists()
-    assert not (tmp_path / "imported").exists()
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Masters and workers do not import pydantic, which is slow to import and large."""
+"""Masters, workers and a run without settings do not import pydantic, which is slow to import and large."""
 
 import os
 import subprocess
@@ -46,6 +46,11 @@ def run_job(tmp_path: Path, env: dict[str, str], *options: str) -> None:
     command = [sys.executable, "-m", "jobrunner", "run", "job.py", "in.txt", *options, "--output", "out"]
     subprocess.run(command, cwd=tmp_path, env=os.environ | env, check=True)
     assert [part.read_text() for part in (tmp_path / "out").glob("part-*")] == ["imported\tFalse\n"]
+
+
+def test_run_without_settings_imports_no_pydantic(tmp_path: Path, env: dict[str, str]) -> None:
+    run_job(tmp_path, env)
+    assert importers(tmp_path) == []
 
 
 def test_run_with_setting_imports_pydantic_only_in_the_command(tmp_path: Path, env: dict[str, str]) -> None:
