@@ -130,10 +130,6 @@ def test_pipes_are_read_in_order_and_can_be_replayed(cluster: LocalCluster, tmp_
         script = f'jobrunner() {{ {sys.executable} -m jobrunner "$@" --dir {cluster.directory}; }}; {command}'
         return subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
 
-    def run(words: str, piped: str = "") -> "subprocess.CompletedProcess[str]":
-        command = [sys.executable, "-m", "jobrunner", *words.split(), "--dir", cluster.directory]
-        return subprocess.run(command, cwd=tmp_path, input=piped, capture_output=True, text=True, check=False)
-
     (tmp_path / "ids.py").write_text("import jobrunner\njob = jobrunner.Job(map=lambda row: [(int(row['id']), 1)])")
     (tmp_path / "b.csv").write_text("id\n2\n")
     done = shell(
@@ -141,9 +137,9 @@ def test_pipes_are_read_in_order_and_can_be_replayed(cluster: LocalCluster, tmp_
     )
     assert done.returncode == 0, done.stderr
     assert list(open_output(tmp_path / "out")) == [(1, 1), (2, 1), (3, 1)]
-    done = run("run ids.py /dev/stdin --input-format jsonl --output failed", piped='{"id": "x"}\n')
+    done = shell("""echo '{"id": "x"}' | jobrunner run ids.py /dev/stdin --input-format jsonl --output failed""")
     assert done.returncode == 1 and "<stdin> at byte 0" in done.stderr
     (attempt,) = re.findall(r"jobrunner replay (\S+)", done.stderr)
-    assert "invalid literal" in run(f"replay {attempt}").stderr
+    assert "invalid literal" in shell(f"jobrunner replay {attempt}").stderr
     done = shell("echo kept | { jobrunner run ids.py - missing.csv --output none; echo $?; cat; }")
     assert done.stdout == "2\nkept\n"
