@@ -194,15 +194,8 @@ def command(*words: str, status: int = 0, env: dict[str, str] | None = None) -> 
     """Run a command and check that it exits with `status`."""
     argv = [sys.executable, "-m", "jobrunner", *words]
     root = str(Path(__file__).parents[3])
-    environment = dict(os.environ)
-    # The actors need the tests' modules too. Without this variable, the command can be a fork.
-    if "--ray" in words:
-        environment["PYTHONPATH"] = root
-    environment.update(env or {})
-
-    found = subprocess.run(
-        argv, capture_output=True, text=True, timeout=COMMAND_S, cwd=root, env=environment, check=False
-    )
+    environment = {**os.environ, "PYTHONPATH": root, **(env or {})}
+    found = subprocess.run(argv, capture_output=True, text=True, timeout=COMMAND_S, env=environment, check=False)
     assert found.returncode == status, (words, found.returncode, found.stdout, found.stderr)
     return found
 
