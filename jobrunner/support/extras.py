@@ -24,7 +24,7 @@ DEPENDENCIES = (
 )  # fmt: skip
 REQUIREMENTS = {
     "tls": ("cryptography>=42",),
-    "ray": ("ray>=2.61",),
+    "ray": ("ray>=2.61,<2.62",),
     "s3": ("botocore>=1.36", "urllib3>=2.2.1"),
     "gcs": ("gcsfs>=2024.12",),
     "azure": ("adlfs>=2026.8",),
