@@ -74,7 +74,7 @@ class StoreAttempt(AttemptFiles):
             if self._recorded_count < begun_count:
                 batch = self._begun[self._recorded_count :]
                 end = self._recorded_count + len(batch)
-                self._store.put(f"{self._paths.attempt(**self._identity)}/{end}.begun", _encode(batch))
+                record_uploads(self._store, f"{self._paths.attempt(**self._identity)}/{end}.begun", batch)
                 self._recorded_count = end
 
     def seal(self) -> list[OutputFile]:
@@ -135,6 +135,11 @@ def is_inside_output(paths: StorePaths, store: ObjectStore, staged: StagedObject
         named_paths = [staged.target, staged.source]
     prefix = f"{paths.output}/"
     return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named_paths)
+
+
+def record_uploads(store: ObjectStore, path: str, uploads: list[StagedObject]) -> None:
+    """Write a `.begun` marker, through which `withdraw_uploads` finds these uploads."""
+    store.put(path, _encode(uploads))
 
 
 def withdraw_uploads(paths: StorePaths, store: ObjectStore, markers: list[str]) -> None:

@@ -8,6 +8,7 @@
     STAGE.json                               exists from setup until cleanup; late attempts stop if it is gone
     attempts/<partition>-<attempt>-<token>/  `claim` stops an attempt from running twice; `<n>.begun` lists the
                                              uploads that it has started, and `sealed.json` its finished files
+    attempts/success/<random>.begun          an upload of _SUCCESS that a publisher has started
     data/<partition>-<attempt>-<token>/      staged files, under hidden names
     COMMIT.json                              the winners
     REPLACED.json                            manifest of the output that this job replaces
@@ -75,6 +76,10 @@ class StorePaths(msgspec.Struct, frozen=True):
     @property
     def attempts(self) -> str:
         return f"{self.staging}/attempts"
+
+    @property
+    def success_uploads(self) -> str:
+        return f"{self.attempts}/success"
 
     def part(self, name: str) -> str:
         return f"{self.output}/{name}"

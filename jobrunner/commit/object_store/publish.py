@@ -18,6 +18,13 @@ Any process may run or repeat any step after an arbitrary pause:
     any store, where an output of kind    replace  none: retraction gives the old _SUCCESS a new version
     `manifest` replaces another one
 
+On Amazon S3, an upload is void once its key has been deleted, or written by a request that began later. So a job that
+may replace an output cannot release its reservation, which predates the delete of the old _SUCCESS. Its publisher
+begins another upload, and the reservation only grants the right to release that one:
+
+    publisher    begin an upload ──► record it ──► check that the reservation exists ──► release the upload
+    withdrawal   withdraw the reservation ──► withdraw the recorded uploads
+
 In an output of kind `manifest`, the winners' files are not released: they stay where the attempts wrote them.
 
 Readers that wait for _SUCCESS see the whole output or nothing; a directory listing shows files appearing one by one.
@@ -26,6 +33,7 @@ During a replacement, _SUCCESS is temporarily absent, except with `manifest`.
 
 import contextlib
 import errno
+import uuid
 from collections.abc import Callable
 from functools import partial
 from itertools import compress
@@ -43,12 +51,15 @@ from jobrunner.commit.manifest import (
     refuse_same_key,
     with_all_files,
 )
-from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed, read_store_listing
+from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed, read_store_listing, record_uploads
 from jobrunner.commit.object_store.paths import StorePaths, in_place_path
 from jobrunner.commit.object_store.staging import (
+    Marker,
     StoreOutputState,
     delete_replaced,
     inspect_store_output,
+    is_upload,
+    read_marker,
     read_reservation,
     withdraw_all,
     withdraw_success,
@@ -204,9 +215,9 @@ class StorePublisher:
         """Try to publish. Return False if another process interfered and the caller should retry."""
         paths = self._paths
         store = self._store
-        reservation = read_reservation(paths, store)
+        marker = read_marker(paths, store)
         # Without a reservation, no files are released, so the lock is not needed.
-        if reservation:
+        if marker is not None and marker.reserved:
             lock_output(paths, store)
 
         current = inspect_store_output(paths, store)
@@ -218,15 +229,16 @@ class StorePublisher:
             # The output has a _SUCCESS.
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
             # over, and then mistake a later job's output for the output that it should replace.
-            reservation = read_reservation(paths, store)
-        if reservation is None:
+            marker = read_marker(paths, store)
+        if marker is None:
             # Another worker may have published the job and cleaned up between the two reads above.
             if self._confirm_published():
                 return True
             message = f"the staging files of {shown_url(paths.url)} are gone, and nothing was published"
             raise CommitRefused(message, url=paths.url)
 
-        self._refuse_unless_free(current)
+        reservation = marker.reserved
+        self._refuse_unless_free(current, marker)
         if not self._read_listings():
             return False
         refuse_dropped_partitions(self._record, current.parts)
@@ -291,7 +303,7 @@ class StorePublisher:
         self._manifest = encode_manifest(manifest)
         return True
 
-    def _refuse_unless_free(self, current: StoreOutputState) -> None:
+    def _refuse_unless_free(self, current: StoreOutputState, marker: Marker) -> None:
         if current.is_free:
             return
         url = shown_url(self._paths.url)
@@ -300,6 +312,10 @@ class StorePublisher:
         refuse_same_key(self._record, current.manifest)
         if self._record.mode == "error":
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
+        if marker.predecessor not in (None, current.job):
+            # That job may have made some of our uploads void. Releasing the others would destroy both outputs.
+            message = f"{url} was written by {current.job} while this job ran; run it again to replace that output"
+            raise CommitRefused(message, url=self._paths.url)
 
     def _confirm_published(self) -> bool:
         """Return whether the output belongs to this job, and delete any records written after its cleanup."""
@@ -329,12 +345,38 @@ class StorePublisher:
         failpoint("commit.publish.before")
         if self._is_manifest and current.job is not None:
             is_written = self._store.replace(self._paths.success, self._manifest, current.version)
-        elif staged is not None:
-            is_written = self._release_success(staged)
-        else:
+        elif staged is None:
             is_written = self._store.create(self._paths.success, self._manifest)
+        elif self._record.mode != "error" and is_upload(self._paths, staged.source):
+            is_written = self._release_new_upload(staged.source)
+        else:
+            is_written = self._release_success(staged)
         failpoint("commit.publish.after")
         return is_written and self._confirm_published()
+
+    def _release_new_upload(self, reservation: str) -> bool:
+        """Write _SUCCESS through an upload that begins now, unless the reservation has been withdrawn."""
+        paths = self._paths
+        store = self._store
+        upload = StagedObject(paths.success, store.reserve(paths.success, paths.staged_success, {JOB: paths.job}))
+        begun_file = f"{paths.success_uploads}/{uuid.uuid4().hex}.begun"
+        try:
+            record_uploads(store, begun_file, [upload])
+        except OSError:
+            # Cleanup would not find it.
+            store.withdraw(upload)
+            raise
+
+        # Check the reservation only now. An earlier check could miss a withdrawal that in turn misses this upload.
+        reserved, staged = concurrently(
+            paths.url, lambda: self._stage_success(reservation), lambda: self._stage_success(upload.source)
+        )
+        if reserved is not None and staged is not None and self._release_success(staged):
+            return True
+        # The job's cleanup may be over.
+        store.withdraw(upload)
+        store.delete(begun_file)
+        return False
 
     def _release_success(self, staged: StagedObject) -> bool:
         try:
@@ -379,7 +421,11 @@ class StorePublisher:
             sizes = self._store.list_sizes(self._paths.output)
             confirmed_sizes = {target: size for target, size in sizes.items() if target in released}
         unconfirmed = [target for target, entry in files.items() if confirmed_sizes.get(target) != entry.file.bytes]
-        concurrently(url, *(partial(self._release_file, target, *files[target]) for target in unconfirmed))
+        missing = [target for target in unconfirmed if target not in existing_sizes]
+        occupied = [target for target in unconfirmed if target in existing_sizes]
+        # Overwrite last, so that the old output is still whole if a missing file turns out to be lost.
+        for targets in (missing, occupied):
+            concurrently(url, *(partial(self._release_file, target, *files[target]) for target in targets))
 
     def _release(self, staged: StagedObject | None) -> bool:
         """Release a file. Return False if its source is gone."""
@@ -506,11 +552,8 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         # would orphan them.
         withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
 
-        # Replacing _SUCCESS leaves the reservation unused. Withdraw it while STAGE.json still records it.
-        if store.kind == "manifest":
-            withdraw_success(paths, store, reservation)
-        else:
-            withdrawals.append(partial(withdraw_success, paths, store, reservation))
+        # Replacing _SUCCESS can leave the reservation unused. Withdraw it while STAGE.json still records it.
+        withdraw_success(paths, store, reservation)
 
     def sweep(*steps: Callable[[], None]) -> bool:
         """Return whether there were staging files to delete."""

@@ -34,6 +34,8 @@ class Marker(msgspec.Struct, frozen=True):
     output: str
     reserved: str
     key: str | None = None  # The job's `job_id`.
+    # The job whose output was there before this job began any upload, or "" if there was none. None if not recorded.
+    predecessor: str | None = None
 
 
 _decoder = msgspec.json.Decoder(Marker)
@@ -52,16 +54,21 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
         if store.can_withdraw and output.can_withdraw and not reserved:
             reserved = store.reserve(paths.success, paths.staged_success, {JOB: paths.job})
 
+    def find_predecessor() -> str | None:
+        if store.kind != "multipart" or output.mode == "error":
+            return None
+        return inspect_store_output(paths, store).job or ""
+
     def write_marker() -> None:
         if marker is not None:
-            withdraw_success(paths, store, reserved)
+            _withdraw_reservation(paths, store, reserved)
             return
         reserve()
-        data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, text_of(output.key)))
+        data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, text_of(output.key), predecessor))
         # A retried create also fails if its first try succeeded, so read the file to see whether another setup won.
         lost_race = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
         if lost_race:
-            withdraw_success(paths, store, reserved)
+            _withdraw_reservation(paths, store, reserved)
 
     def check_conditions() -> None:
         if not output.can_create:
@@ -80,9 +87,11 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
     # setups reserve the same path.
     early_steps = [reserve] if store.kind == "multipart" else []
     try:
-        _, marker, *_ = concurrently(paths.url, prove_access, lambda: store.head(paths.marker), *early_steps)
+        _, marker, predecessor, *_ = concurrently(
+            paths.url, prove_access, lambda: store.head(paths.marker), find_predecessor, *early_steps
+        )
     except Exception:
-        withdraw_success(paths, store, reserved)
+        _withdraw_reservation(paths, store, reserved)
         raise
     concurrently(paths.url, write_marker, check_conditions)
     failpoint("commit.setup.after")
@@ -91,11 +100,14 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
 def read_marker(paths: StorePaths, store: ObjectStore) -> Marker | None:
     """Return STAGE.json, or None unless the job is set up and neither cleaned up nor retracted."""
     try:
-        return _decoder.decode(store.read(paths.marker)[0])
+        marker = _decoder.decode(store.read(paths.marker)[0])
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
         raise CorruptData(f"{paths.marker} is damaged: {error}", url=paths.marker) from error
+    if marker.reserved and not is_inside_output(paths, store, StagedObject(paths.success, marker.reserved)):
+        raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)
+    return marker
 
 
 def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
@@ -103,10 +115,12 @@ def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
     marker = read_marker(paths, store)
     if marker is None:
         return None
-    reserved = marker.reserved
-    if reserved and not is_inside_output(paths, store, StagedObject(paths.success, reserved)):
-        raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)
-    return reserved
+    return marker.reserved
+
+
+def is_upload(paths: StorePaths, reserved: str | None) -> bool:
+    """Return True if a reservation is a multipart upload, and False if it is a staged object or there is none."""
+    return bool(reserved) and reserved != paths.staged_success
 
 
 class StoreOutputState(OutputState, frozen=True):
@@ -146,6 +160,14 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
 
 
 def withdraw_success(paths: StorePaths, store: ObjectStore, reserved: str | None) -> None:
+    """Stop every publisher of this job from writing _SUCCESS. STAGE.json must outlast this step."""
+    _withdraw_reservation(paths, store, reserved)
+    # List them second. A publisher whose upload this listing misses then finds that the reservation is gone.
+    if is_upload(paths, reserved):
+        withdraw_uploads(paths, store, store.list_files(paths.success_uploads))
+
+
+def _withdraw_reservation(paths: StorePaths, store: ObjectStore, reserved: str | None) -> None:
     if reserved:
         store.withdraw(StagedObject(paths.success, reserved))
 

@@ -5,12 +5,20 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.stores.amazon import like_amazon
 from tests.support.stores.servers import StoreServer, azurite, fake_gcs, moto, seaweed
 
 
 @pytest.fixture(scope="session")
 def seaweed_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
     with seaweed(tmp_path_factory.mktemp("seaweed") / "server") as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def amazon_server(seaweed_server: StoreServer) -> Iterator[StoreServer]:
+    """SeaweedFS under the rules of Amazon S3. Tests of commit protocols use it."""
+    with like_amazon(seaweed_server) as server:
         yield server
 
 

@@ -1,4 +1,4 @@
-"""Word count on a real S3 server, with a crash injected at each commit step.
+"""Word count on a real S3 server under Amazon's rules, with a crash injected at each commit step.
 
 A poller reads the output throughout and checks that it is either absent or one job's complete output.
 """
@@ -26,8 +26,8 @@ ZOMBIES = [
 
 
 @pytest.fixture(scope="module")
-def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTestbed]:
-    with testbed_on(seaweed_server.env, tmp_path_factory.mktemp("torture"), "s3") as made:
+def shared(amazon_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTestbed]:
+    with testbed_on(amazon_server.env, tmp_path_factory.mktemp("torture"), "s3") as made:
         yield made
 
 

@@ -265,8 +265,21 @@ class BucketOutput(FaultyOutput):
         self.commit = commit
         self.can_fence = store.can_withdraw and not isinstance(store, WeakAborts)
         self._store = store
-        store.gate = lambda request, path: self.before()
-        store.after = lambda request, path: self.after()
+        self._unrecorded: set[str] = set()
+        store.gate = lambda request, path: self._call(self.before, is_unrecorded=self._is_record(request, path))
+        store.after = lambda request, path: self._call(self.after, is_unrecorded=request == "reserve")
+
+    def _is_record(self, request: str, path: str) -> bool:
+        return request == "put" and "/attempts/success/" in path
+
+    def _call(self, hook: Hook, *, is_unrecorded: bool) -> None:
+        """Call a hook. If it fails between the start of an upload and its record, only gc can find that upload."""
+        try:
+            hook()
+        except BaseException:
+            if is_unrecorded:
+                self._unrecorded.update(list(self._store.pending)[-1:])
+            raise
 
     def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers:
         return Workers(lambda: jobs.make_commit(self._store, number, mode=mode, commit=self.commit, key=key))
@@ -282,7 +295,7 @@ class BucketOutput(FaultyOutput):
     def leftovers(self) -> list[Any]:
         leftovers = sorted(self.files().keys() - self.listed())
         if not isinstance(self._store, WeakAborts):
-            leftovers += self._store.pending
+            leftovers += self._store.pending.keys() - self._unrecorded
         return leftovers
 
     def lose_staged_files(self) -> None:

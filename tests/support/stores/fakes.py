@@ -6,12 +6,16 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from jobrunner.data.storage.object_store import Kind, ObjectSink, ObjectStatus, StagedObject
+from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
 Gate = Callable[[str, str], None]
 
 
 class FakeStore:
-    """Objects, pending uploads and moves. `gate` is called before each request, and `after` once it took effect."""
+    """Objects, pending uploads and moves. `gate` is called before each request, and `after` once it took effect.
+
+    Uploads are outranked by later deletes and writes, as `amazon.py` describes.
+    """
 
     sends_conditional_create = True
     endpoint = ""
@@ -24,9 +28,26 @@ class FakeStore:
         self.gate: Gate = lambda request, path: None
         self.after: Gate = lambda request, path: None
         self._versions = itertools.count(1000)
+        self._changed_at: dict[str, int] = {}  # When the request that last changed each path began.
 
     def _write(self, path: str, data: bytes, metadata: dict[str, str] | None = None) -> None:
+        self._changed_at[path] = next(self._versions)
         self.objects[path] = (data, str(next(self._versions)), metadata or {})
+
+    def _remove(self, path: str) -> None:
+        self._changed_at[path] = next(self._versions)
+        self.objects.pop(path, None)
+
+    def _complete(self, upload: str, *, if_absent: bool) -> None:
+        target, metadata, data = self.pending[upload]
+        begun_at = int(upload.removeprefix("upload-"))
+        is_outranked = self._changed_at.get(target, 0) > begun_at
+        if is_outranked and if_absent:
+            raise OSError(REMOTE_IO_ERROR, "409 ConditionalRequestConflict", target)
+        del self.pending[upload]
+        if not is_outranked:
+            self._write(target, data, metadata)
+            self._changed_at[target] = begun_at
 
     def _do(self, request: str, path: str, action: Callable[[], Any]) -> Any:
         self.gate(request, path)
@@ -71,7 +92,7 @@ class FakeStore:
         return self._do("replace", path, action)  # type: ignore[no-any-return]
 
     def delete(self, path: str) -> None:
-        self._do("delete", path, lambda: self.objects.pop(path, None))
+        self._do("delete", path, lambda: self._remove(path))
 
     def delete_many(self, paths: Sequence[str]) -> None:
         # A bulk delete is neither atomic nor ordered.
@@ -82,7 +103,7 @@ class FakeStore:
         def action() -> bool:
             if path not in self.objects or self.objects[path][1] != version:
                 return False
-            del self.objects[path]
+            self._remove(path)
             return True
 
         return self._do("delete_version", path, action)  # type: ignore[no-any-return]
@@ -133,9 +154,8 @@ class FakeStore:
             if if_absent and staged.target in self.objects:
                 return False
             if self.kind == "multipart":
-                target, metadata, data = self.pending.pop(staged.source)
-                assert target == staged.target
-                self._write(target, data, metadata)
+                assert self.pending[staged.source][0] == staged.target
+                self._complete(staged.source, if_absent=if_absent)
             elif self.kind == "move":
                 data, _, metadata = self.objects.pop(staged.source)
                 self._write(staged.target, data, metadata)

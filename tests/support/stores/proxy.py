@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Literal
+from typing import Literal, NamedTuple
 from urllib.parse import urlsplit
 
 Matches = Callable[["Handler"], bool]
@@ -18,6 +18,15 @@ _WAIT_S = 60.0
 class Request:
     method: str
     path: str
+    headers: list[tuple[str, str]]
+    body: bytes
+
+    def header(self, name: str) -> str | None:
+        return next((value for found, value in self.headers if found.lower() == name.lower()), None)
+
+
+class Response(NamedTuple):
+    status: int
     headers: list[tuple[str, str]]
     body: bytes
 
@@ -89,7 +98,7 @@ class Proxy:
             statuses.append(self.send(self.delayed.pop(0))[0])
         return statuses
 
-    def send(self, request: Request) -> tuple[int, list[tuple[str, str]], bytes]:
+    def send(self, request: Request) -> Response:
         connection = http.client.HTTPConnection(self.target, timeout=_WAIT_S)
         try:
             connection.putrequest(request.method, request.path, skip_host=True, skip_accept_encoding=True)
@@ -98,7 +107,7 @@ class Proxy:
                     connection.putheader(name, value)
             connection.endheaders(request.body or None)
             answer = connection.getresponse()
-            return answer.status, answer.getheaders(), answer.read()
+            return Response(answer.status, answer.getheaders(), answer.read())
         finally:
             connection.close()
 
@@ -184,9 +193,9 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def proxy_before(endpoint: str) -> Iterator[tuple[str, Proxy]]:
+def proxy_before(endpoint: str, kind: type[Proxy] = Proxy) -> Iterator[tuple[str, Proxy]]:
     """Start a proxy, and yield its endpoint and controls."""
-    proxy = Proxy(endpoint)
+    proxy = kind(endpoint)
     handler = type("OneProxy", (Handler,), {"proxy": proxy})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     # Readers open many connections at once.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -178,15 +179,20 @@ def _s3_server(directory: Path, port: int) -> StoreServer:
     return StoreServer(endpoint, env, directory / "server.log")
 
 
-def _make_s3_bucket(server: StoreServer) -> None:
+def s3_client(endpoint: str) -> Any:
     import boto3
     from botocore.config import Config
-    from botocore.exceptions import BotoCoreError, ClientError
 
-    client = boto3.client(
-        "s3", endpoint_url=server.endpoint, aws_access_key_id=KEY, aws_secret_access_key=SECRET,
+    return boto3.client(
+        "s3", endpoint_url=endpoint, aws_access_key_id=KEY, aws_secret_access_key=SECRET,
         region_name="us-east-1", config=Config(retries={"max_attempts": 1}, connect_timeout=1, read_timeout=_START_S),
     )  # fmt: skip
+
+
+def _make_s3_bucket(server: StoreServer) -> None:
+    from botocore.exceptions import BotoCoreError, ClientError
+
+    client = s3_client(server.endpoint)
     try:
         client.create_bucket(Bucket="test")
         # A new SeaweedFS accepts one write, and then delays all others for 15 to 20 s. A test's client would time out

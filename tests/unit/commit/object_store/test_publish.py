@@ -10,7 +10,7 @@ from jobrunner.commit.object_store.checks import caveats
 from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.data.storage.capabilities import probe
 from jobrunner.data.storage.object_store import Kind, StagedObject, to_os_error
-from jobrunner.support.errors import CommitRefused, StagingGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, StagingGone, StorageFailed
 from jobrunner.support.failpoints import arm
 from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import (
@@ -65,6 +65,51 @@ def test_foreign_file_at_part_path_is_not_overwritten(kind: Kind) -> None:
     assert files(store) == ["part-00001.txt"] and store.read(f"{OUTPUT}/part-00001.txt")[0] == b"mine"
 
 
+def test_output_written_while_the_job_ran_is_kept() -> None:
+    """The other job has outranked this job's upload of one part. Releasing the rest would destroy both outputs."""
+    store = FakeStore("multipart")
+    slow, fast = make_commit(store, 1), make_commit(store, 2)
+    winners = prepare(slow, 3)
+    run_job(fast, 1)
+    with pytest.raises(CommitRefused, match=f"written by {fast.paths.job} while this job ran"):
+        slow.publish(winners)
+    assert slow.retract() == "withdrawn"
+    slow.clean_up()
+    assert seen_by_readers(store) == expected(fast, 1) and len(files(store)) == 2 and not store.pending
+
+
+@pytest.mark.parametrize(("kind", "commit"), [("multipart", "manifest"), ("move", "move")])
+def test_output_written_while_the_job_ran_is_replaced_if_parts_are_not_uploads(kind: Kind, commit: str) -> None:
+    store = FakeStore(kind)
+    slow = make_commit(store, 1, commit=commit)
+    winners = prepare(slow)
+    run_job(make_commit(store, 2, commit=commit))
+    slow.publish(winners)
+    assert seen_by_readers(store) == expected(slow)
+
+
+def test_outranked_part_is_noticed_before_the_old_output_is_overwritten() -> None:
+    store = FakeStore("multipart")
+    old, new = make_commit(store, 1), make_commit(store, 2)
+    run_job(old, 1)
+    winners = prepare(new, 2)
+    store.delete(f"{OUTPUT}/part-00001.txt")
+    with pytest.raises(CorruptData, match=r"part-00001\.txt"):
+        new.publish(winners)
+    assert new.retract() == "withdrawn"
+    assert seen_by_readers(store) == expected(old, 1)
+
+
+def test_manifest_is_written_after_the_old_one_was_deleted_by_hand() -> None:
+    store = FakeStore("multipart")
+    run_job(make_commit(store, 1, commit="manifest"))
+    commit = make_commit(store, 2, commit="manifest")
+    winners = prepare(commit)
+    store.delete(f"{OUTPUT}/_SUCCESS")
+    commit.publish(winners)
+    assert seen_by_readers(store) == expected(commit)
+
+
 def test_stale_listings_only_cause_leftovers() -> None:
     """Only cleanup uses listings, and a later cleanup finds what an earlier one missed."""
     store = StaleListings("multipart")
@@ -92,6 +137,8 @@ def test_store_that_completes_upload_twice_falls_back_to_manifest() -> None:
     class Keeps(FakeStore):
         def release(self, staged: object, *, if_absent: bool = False) -> bool:
             kept = dict(self.pending)
+            # Nor does a delete outrank the upload.
+            self._changed_at.clear()
             done = super().release(staged, if_absent=if_absent)  # type: ignore[arg-type]
             self.pending = kept
             return done
