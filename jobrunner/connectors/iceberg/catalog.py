@@ -86,7 +86,7 @@ from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.permissions import make_sqlite_file
-from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
@@ -233,6 +233,19 @@ class IcebergCatalog(LakehouseTable):
         return self._send_read(lambda: self._catalog.namespace_exists(namespace))
 
     def new_location(self) -> str:
+        return canonical_url(url_of(self._default_location()))
+
+    def _spelled_location(self, url: str) -> str:
+        """Return a canonical URL with the catalog's scheme. Hadoop knows s3a://, for example, but not s3://."""
+        if is_local(url):
+            return _location_of(url)
+        default = self._default_location()
+        if scheme_of(default) != scheme_of(url):
+            return url
+        return f"{default.partition('://')[0]}://{url.partition('://')[2]}"
+
+    def _default_location(self) -> str:
+        """Return the location that the catalog gives to a new table. It may differ in each call."""
         namespace, _, name = self.address.name.rpartition(".")
         if self._has_catalog() and self._has_namespace(namespace):
             # Any schema will do: the transaction is never committed.
@@ -240,15 +253,15 @@ class IcebergCatalog(LakehouseTable):
             staged = self._send_read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
             # The catalog may give properties to new tables.
             _check_data_path(self.address, staged.table_metadata)
-            return canonical_url(url_of(staged.table_metadata.location))
+            return staged.table_metadata.location
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
 
         # pyiceberg would create the namespace, but not a table in it.
         if "." in namespace:
             raise SpecError(f"a table in a SQL catalog must be named namespace.table, not {self.address.name!r}")
-        warehouse = url_of(self.address.catalog["warehouse"]).rstrip("/")
-        return canonical_url(f"{warehouse}/{namespace}/{name}")
+        warehouse = self.address.catalog["warehouse"].rstrip("/")
+        return f"{warehouse}/{namespace}/{name}"
 
     def check_new(self, layout: TableLayout) -> None:
         names = [field.name for field in layout.partition]
@@ -265,9 +278,8 @@ class IcebergCatalog(LakehouseTable):
             with contextlib.suppress(NamespaceAlreadyExistsError):
                 self._send_write(lambda: self._catalog.create_namespace(namespace))
         schema, spec = _schema_and_spec(layout)
-        transaction = self._send_read(
-            lambda: self._catalog.create_table_transaction(name, schema, _location_of(location), spec)
-        )
+        spelled = self._spelled_location(location)
+        transaction = self._send_read(lambda: self._catalog.create_table_transaction(name, schema, spelled, spec))
         created = with_only_ids(transaction.table_metadata.schema().as_arrow())
         if reason := schema_mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")

@@ -585,3 +585,22 @@ def test_append_that_spans_a_compaction_commits(lake: Lake) -> None:
     running.finish()
     assert lake.rows() == in_order(OLD + NEW + LATER)
     lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", ["iceberg-s3"], indirect=True)
+def test_table_keeps_the_scheme_of_its_warehouse(lake: Lake, tmp_path: Path) -> None:
+    """By default, Hadoop has a file system for s3a://, but none for s3://."""
+    lake = Lake("iceberg", tmp_path, lake.root.replace("s3://", "s3a://"))
+    lake.write(OLD)
+    lake.write(NEW)
+    jr.from_items([{"day": "z", "n": 1}]).write(lake.name, lake.format(mode="merge", on="n"), inline=True)
+    assert jr.compact(lake.name, lake.format()).files_added == 1
+
+    location = committer_at(lake.location)
+    assert location.verify(lake.location).problems == []
+    table = lake.table()
+    paths = [table.metadata_location, table.location(), table.current_snapshot().manifest_list]
+    paths += [manifest.manifest_path for manifest in table.current_snapshot().manifests(table.io)]
+    paths += [task.file.file_path for task in table.scan().plan_files()]
+    assert {path.partition("://")[0] for path in paths} == {"s3a"}
+    assert lake.rows() == lake.read() == in_order([{"day": "z", "n": 1}, OLD[1], *NEW])
