@@ -24,13 +24,13 @@ from deltalake.transaction import (
     CommitProperties,
     PostCommitHookProperties,
     RemoveAction,
-    Transaction,
     create_table_with_add_actions,
 )
 
 from jobrunner.connectors.delta.file_ranges import delta_ranges
 from jobrunner.connectors.delta.history import entry_digest, read_history
 from jobrunner.connectors.delta.statistics import encode_statistics
+from jobrunner.connectors.delta.transactions import CHECKED, expiring_versions, lasting_transaction
 from jobrunner.data.columns.arrow import numbers_of
 from jobrunner.data.formats.lakehouse.scan import (
     SnapshotScan,
@@ -166,7 +166,7 @@ class DeltaLog(LakehouseTable):
             _additions(change, columns),
             "error",
             columns,
-            commit_properties=_commit_properties(mark, change),
+            commit_properties=_commit_properties(mark, change, {CHECKED: 0}),
             post_commithook_properties=_KEEP_LOG,
         )
         # Other users could not commit in a directory that deltalake has created.
@@ -422,6 +422,7 @@ class _DeltaSnapshot(ParquetSnapshot):
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         actions: list[AddAction | RemoveAction] = [*_additions(change, self._partition_names), *self._removals(change)]
+        renewed = expiring_versions(f"{self.location}/{LOG}", self.version, self._transaction_version(CHECKED))
         base = self
         schema = self._table.schema()
         if change.new_layout is not None:
@@ -433,7 +434,7 @@ class _DeltaSnapshot(ParquetSnapshot):
                 "overwrite" if change.mode == "overwrite" else "append",
                 schema,
                 self._partition_names,
-                commit_properties=_commit_properties(mark, change),
+                commit_properties=_commit_properties(mark, change, renewed | {CHECKED: base.version + 1}),
                 post_commithook_properties=_KEEP_LOG,
             )
         )
@@ -453,7 +454,7 @@ class _DeltaSnapshot(ParquetSnapshot):
         deltalake changes the schema only in an overwrite, and even then does not enable the table features that new
         types need. See findings/delta_transactions_and_schemas.sh.
         """
-        prepared = Transaction(_PREPARED_PREFIX + job, self.version + 1)
+        prepared = lasting_transaction(_PREPARED_PREFIX + job, self.version + 1)
         properties = CommitProperties(max_commit_retries=0, app_transactions=[prepared])
         options: dict[str, Any] = {"commit_properties": properties, "post_commithook_properties": _KEEP_LOG}
         has_feature = "timestampNtz" in (self._table.protocol().reader_features or ())
@@ -536,11 +537,12 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
     return any(map(_has_variant, child_types))
 
 
-def _commit_properties(mark: JobMark, change: TableChange) -> CommitProperties:
-    """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
+def _commit_properties(mark: JobMark, change: TableChange, other_versions: dict[str, int]) -> CommitProperties:
+    """Return the properties of a commit without retries. The job's own transactions replace `other_versions`."""
     info = {_JOB_KEY: mark.job, _OUTCOME_KEY: mark.outcome.value}
-    transactions = [Transaction(mark.job, _OUTCOME_VERSIONS[mark.outcome])]
-    transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
+    versions = other_versions | {mark.job: _OUTCOME_VERSIONS[mark.outcome]}
+    versions |= {VERSION_PREFIX + name: version for name, version in change.versions.items()}
+    transactions = [lasting_transaction(name, version) for name, version in versions.items()]
     return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)
 
 
