@@ -5,6 +5,7 @@
     address.py                URLs, table names, and the errors of the drivers
     postgresql.py, sqlite.py  connections
     reading.py                splits, and the tasks that read them
+    read_ahead.py             the thread and the file that take rows faster than a task uses them
     source.py                 the interface for reading; the choice of column types and split ranges
     *_source.py               the types and the SQL of each database
     postgresql_binary.py      the decoder of COPY's binary format

@@ -7,7 +7,7 @@ so names go into standard SQL as the user has written them, and neither columns 
 import importlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
@@ -18,10 +18,11 @@ import pyarrow as pa
 
 from jobrunner.connectors.database.address import packages_of, refuse_sqlalchemy
 from jobrunner.connectors.database.format import check_sql_options
+from jobrunner.connectors.database.read_ahead import read_ahead
 from jobrunner.connectors.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, rows_of
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, planning_of, rows_of
 from jobrunner.data.formats.options import normalize_column_names
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.source_kinds import QuerySource
@@ -41,6 +42,9 @@ _URLS_INSTEAD_OF_ADBC = {"SQLite": "sqlite:///shop.db", "PostgreSQL": "postgresq
 
 # In Arrow, DuckDB wraps the first around, drops the offset of the second, and gives its internal bytes for the others.
 _CHANGED_BY_DUCKDB = re.compile(r"\b(UHUGEINT|TIME WITH TIME ZONE|BIT|BIGNUM|VARINT)(?=$|[\[,)])")
+
+# They have no server with timeouts, so reading ahead would only fill the disk. sqlite3 also refuses a second thread.
+_IN_PROCESS_DRIVERS = frozenset({"duckdb", "sqlite3"})
 
 DriverRow = Sequence[object] | Mapping[str, object]
 
@@ -73,7 +77,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         """Check the statement without reading a row. Return the declared schema, or else the cursor's if it has one."""
-        with self._executed(self._select("1 = 0"), error_class=SpecError) as cursor:
+        with self._executed(self._select("1 = 0"), error_class=SpecError) as (_, cursor):
             if problem := self._column_problem(cursor):
                 raise SpecError(f"input: {problem}")
             if self.schema is None and (reader := _arrow_reader(cursor)) is not None:
@@ -88,27 +92,32 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
             yield InputSplit(name, self._select(condition).encode())
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch | dict[str, object]]:
+        resources = ExitStack()
         # Drivers do not agree on which errors are transient, so the task is retried after any of them.
-        with self._executed(split.data.decode(), error_class=StorageFailed) as cursor:
-            if problem := self._column_problem(cursor):
-                raise BadInput(problem, url=split.name, offset=0)
-            try:
-                yield from self._records(cursor)
-            except ColumnTypeError as error:
-                message = f"{self.name} does not match schema=: {error}"
-                raise BadInput(message, url=split.name, offset=0) from None
-
-    def _records(self, cursor: DriverCursor) -> Iterator[pa.RecordBatch | dict[str, object]]:
-        if (reader := _arrow_reader(cursor)) is not None:
-            for batch in reader:
-                yield batch if self.schema is None else conform_batch(batch, self.schema)
-            return
-
-        for rows in _row_batches(cursor):
-            if self.schema is None:
-                yield from rows
+        connection, cursor = resources.enter_context(self._executed(split.data.decode(), error_class=StorageFailed))
+        batches = self._batches(cursor, split)
+        with ExitStack() as stack:
+            if packages_of(connection) & _IN_PROCESS_DRIVERS:
+                stack.enter_context(resources)
             else:
-                yield batch_of_rows(rows, self.schema)
+                ahead = read_ahead(batches, resources, connection, planning_of(context).scratch_directory)
+                batches = stack.enter_context(closing(ahead))
+            for batch in batches:
+                yield from batch if isinstance(batch, list) else [batch]
+
+    def _batches(self, cursor: DriverCursor, split: InputSplit) -> Iterator[pa.RecordBatch | list[dict[str, object]]]:
+        if problem := self._column_problem(cursor):
+            raise BadInput(problem, url=split.name, offset=0)
+        try:
+            if (reader := _arrow_reader(cursor)) is not None:
+                for batch in reader:
+                    yield batch if self.schema is None else conform_batch(batch, self.schema)
+            else:
+                for rows in _row_batches(cursor):
+                    yield rows if self.schema is None else batch_of_rows(rows, self.schema)
+        except ColumnTypeError as error:
+            message = f"{self.name} does not match schema=: {error}"
+            raise BadInput(message, url=split.name, offset=0) from None
 
     def _select(self, condition: str, columns: Sequence[str] = ()) -> str:
         selected = ", ".join(columns or self.columns) or "*"
@@ -137,7 +146,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
     def _bounds(self, column: str) -> ColumnRange | None:
         """Return the range of a column, or None if it is empty or unbounded. Raises SpecError."""
         statement = self._select(ALWAYS, [f"MIN({column}) AS lowest", f"MAX({column}) AS highest"])
-        with self._executed(statement, error_class=SpecError) as cursor:
+        with self._executed(statement, error_class=SpecError) as (_, cursor):
             reader = _arrow_reader(cursor)
             [[row]] = _row_batches(cursor) if reader is None else map(rows_of, filter(len, reader))
         low, high = row.values()
@@ -165,11 +174,11 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         )
 
     @contextmanager
-    def _executed(self, statement: str, *, error_class: type[JobrunnerError]) -> Iterator[DriverCursor]:
+    def _executed(self, statement: str, *, error_class: type[JobrunnerError]) -> Iterator[tuple[object, DriverCursor]]:
         """Run a statement on a new connection. Driver errors, also those of the `with` block, become `error_class`."""
         try:
             with _opened(self.connect) as connection, _streamed(connection, statement) as cursor:
-                yield cursor
+                yield connection, cursor
         except (JobrunnerError, MemoryError):
             raise
         # Each driver has its own exception classes.
@@ -226,9 +235,6 @@ def _streamed(connection: Any, statement: str) -> Iterator[DriverCursor]:
         if "pymysql" in packages:
             cursor = connection.cursor(importlib.import_module("pymysql.cursors").SSCursor)
             stack.callback(_abandon_result, cursor)
-            # By default, the server hangs up if the user's functions take a minute for the rows in the socket.
-            with suppress(Exception):
-                cursor.execute("SET SESSION net_write_timeout = 86400")
         else:
             # psycopg keeps the rows of a named cursor on the server. Such a cursor needs a transaction.
             is_named = "psycopg" in packages and not connection.autocommit

@@ -163,7 +163,7 @@ class SqlSource(QuerySource):
         # It imports pyarrow.
         from jobrunner.connectors.database import reading
 
-        return reading.read_split(parse_address(self.format.url), split)
+        return reading.read_split(parse_address(self.format.url), split, context)
 
 
 def check_sql_options(format: InputFormat, *options: str) -> None:

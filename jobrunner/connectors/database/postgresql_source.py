@@ -86,15 +86,16 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
 
 
 class _PostgresqlSource(DatabaseSource):
+    connection: Connection
+
     def __init__(self, relation: Relation, connection: Connection) -> None:
-        super().__init__(relation)
-        self._connection = connection
+        super().__init__(relation, connection)
         self._type_name = cache(self._find_type_name)
 
     def declared_types(self) -> list[tuple[str, str]]:
         # Binary results force the extended protocol, which rejects a query with several statements. This is the first
         # statement to include the user's query, and its locks keep the columns unchanged for the later statements.
-        result = self._connection.execute(f"SELECT * FROM {self.sql} LIMIT 0", binary=True).pgresult
+        result = self.connection.execute(f"SELECT * FROM {self.sql} LIMIT 0", binary=True).pgresult
         assert result is not None
         declared = []
         for number in range(result.nfields):
@@ -104,7 +105,7 @@ class _PostgresqlSource(DatabaseSource):
 
     def _find_type_name(self, oid: int, modifier: int) -> str:
         """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
-        (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
+        (row,) = self.connection.execute(_FIND_TYPE, [oid]).fetchall()
         name, schema, type_class, category, item, base, base_modifier = row
         # A domain. Below, "e" is an enum, "b" a base type, and the category "A" an array.
         if type_class == "d":
@@ -141,7 +142,7 @@ class _PostgresqlSource(DatabaseSource):
     def fetch(self, columns: Sequence[SourceColumn], clause: str) -> Generator[FetchedRows, None, None]:
         selected = ", ".join(map(_select_expression, columns))
         statement = f"COPY (SELECT {selected} FROM {self.sql} {clause}) TO STDOUT (FORMAT binary)"
-        with self._connection.cursor().copy(statement) as copy:
+        with self.connection.cursor().copy(statement) as copy:
             data = bytearray()
             starts: list[int] = []
             header_bytes = HEADER_BYTES
@@ -180,7 +181,7 @@ class _PostgresqlSource(DatabaseSource):
 
         bounds = [f"({to_number.format(f'{end}({column.sql})')})::text" for end in ("min", "max")]
         query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_finite_sql}"
-        ((low, high),) = self._connection.execute(query, binary=True).fetchall()
+        ((low, high),) = self.connection.execute(query, binary=True).fetchall()
         if low is None:
             return None
 
@@ -204,7 +205,7 @@ class _PostgresqlSource(DatabaseSource):
     def _sql_literal(self, data_type: pa.DataType, value: object) -> str | None:
         """Return an SQL literal for a value, or None unless PostgreSQL can compare it exactly with this type."""
         if type(value) is str:
-            is_storable = value.isascii() or self._connection.info.parameter_status("server_encoding") == "UTF8"
+            is_storable = value.isascii() or self.connection.info.parameter_status("server_encoding") == "UTF8"
             is_text = data_type == pa.string() and value.isprintable() and is_storable
             if is_text or (data_type == pa.uuid() and _UUID.fullmatch(value)):
                 return sql_string_literal(value)

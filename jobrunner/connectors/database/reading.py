@@ -1,22 +1,23 @@
 """The splits of a table or query, and the tasks that read them.
 
     submitter   open_source ─► columns() ─► plan_splits: a `_SplitQuery` for each range
-    task        read_split ─► open_source ─► batches
+    task        read_split ─► open_source ─► batches ─► read_ahead
 
 Each of these steps has a connection and a transaction of its own. They cannot share a snapshot: it would end with the
 connection that holds it, and a job must outlive its submitter and any worker.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
 import msgspec
 import pyarrow as pa
 
 from jobrunner.connectors.database.address import DatabaseAddress, DatabaseError, Relation, database_errors
+from jobrunner.connectors.database.read_ahead import read_ahead
 from jobrunner.connectors.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
-from jobrunner.data.formats.inputs import InputSplit, ReadContext, ScanSelection, TableScan
+from jobrunner.data.formats.inputs import InputSplit, ReadContext, ScanSelection, TableScan, planning_of
 from jobrunner.data.formats.scans import ColumnTest, ScanFilter
 from jobrunner.support.errors import BadInput, SpecError, StorageFailed
 from jobrunner.support.extras import install_command
@@ -117,7 +118,7 @@ def plan_splits(
     return splits
 
 
-def read_split(address: DatabaseAddress, split: InputSplit) -> Iterator[pa.RecordBatch]:
+def read_split(address: DatabaseAddress, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
     """Yield the current rows of a split. Raises BadInput, or StorageFailed if a retry may succeed."""
     query = msgspec.msgpack.decode(split.data, type=_SplitQuery)
     schema = pa.ipc.read_schema(pa.py_buffer(query.schema))
@@ -125,8 +126,10 @@ def read_split(address: DatabaseAddress, split: InputSplit) -> Iterator[pa.Recor
         SourceColumn(field.name, declared, field.type) for field, declared in zip(schema, query.declared, strict=True)
     ]
     try:
-        with open_source(address, query.relation) as source:
-            yield from source.batches(columns, f"WHERE {query.condition}")
+        resources = ExitStack()
+        source = resources.enter_context(open_source(address, query.relation))
+        batches = resources.enter_context(closing(source.batches(columns, f"WHERE {query.condition}")))
+        yield from read_ahead(batches, resources, source.connection, planning_of(context).scratch_directory)
     except DatabaseError as error:
         if error.fields["is_transient"]:
             raise StorageFailed(error.message) from None

@@ -74,8 +74,9 @@ class ColumnRange(NamedTuple):
 class DatabaseSource:
     """A table or query on an open, read-only connection. Methods raise the driver's errors."""
 
-    def __init__(self, relation: Relation) -> None:
+    def __init__(self, relation: Relation, connection: object) -> None:
         self.relation = relation
+        self.connection = connection
         self.name = relation.name
         self.sql = f"{relation.sql} AS source"
 
@@ -182,7 +183,7 @@ class DatabaseSource:
             bounds = self.column_range(column)
         return range_conditions(column.sql, bounds, count)
 
-    def batches(self, columns: Sequence[SourceColumn], clause: str) -> Iterator[pa.RecordBatch]:
+    def batches(self, columns: Sequence[SourceColumn], clause: str) -> Generator[pa.RecordBatch, None, None]:
         """Yield the rows in the planned types. Raises BadInput."""
         if change := self.changed_column(columns):
             raise BadInput(f"{change}; columns must not change while the job runs", url=self.name, offset=0)

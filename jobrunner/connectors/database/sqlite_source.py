@@ -78,14 +78,12 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
 
 
 class _SqliteSource(DatabaseSource):
-    def __init__(self, relation: Relation, connection: sqlite3.Connection) -> None:
-        super().__init__(relation)
-        self._connection = connection
+    connection: sqlite3.Connection
 
     def declared_types(self) -> list[tuple[str, str]]:
         """Read the types from a temporary view, because the driver hides the declared types of a query."""
-        self._connection.execute(f"CREATE TEMP VIEW IF NOT EXISTS jobrunner_source AS SELECT * FROM {self.sql}")
-        columns = self._connection.execute("SELECT name, type FROM pragma_table_info('jobrunner_source')").fetchall()
+        self.connection.execute(f"CREATE TEMP VIEW IF NOT EXISTS jobrunner_source AS SELECT * FROM {self.sql}")
+        columns = self.connection.execute("SELECT name, type FROM pragma_table_info('jobrunner_source')").fetchall()
         names = {name for name, _ in columns}
         declared = []
         for name, kind in columns:
@@ -108,7 +106,7 @@ class _SqliteSource(DatabaseSource):
         row_bytes = _VALUE_BYTES * len(columns)
         rows = []
         size = 0
-        for row in self._connection.execute(f"SELECT {selected} FROM {self.sql} {clause}"):
+        for row in self.connection.execute(f"SELECT {selected} FROM {self.sql} {clause}"):
             rows.append(row)
             size += sum(map(length_hint, row), row_bytes)
             if size >= BATCH_BYTES or len(rows) == BATCH_ROWS:
@@ -151,7 +149,7 @@ class _SqliteSource(DatabaseSource):
 
         bounds = [to_number.format(f"{end}({operand})") for end in ("min", "max")]
         query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_comparable_sql}"
-        ((low, high),) = self._connection.execute(query).fetchall()
+        ((low, high),) = self.connection.execute(query).fetchall()
         if low is None or high is None:
             return None
 

@@ -167,6 +167,8 @@ class ReadPlanning(msgspec.Struct, frozen=True, kw_only=True):
     table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
     # The ranges of a join's keys, outside which rows may be skipped, and the columns to keep dictionary-encoded.
     hints: ScanHints = msgspec.field(default_factory=ScanHints)
+    # Returns the task's directory for temporary files, or None outside a task.
+    scratch_directory: Callable[[], str | None] = lambda: None
 
 
 class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_only=True, repr_omit_defaults=True):
@@ -756,6 +758,7 @@ def open_file_range(
     batches: bool = False,
     progress: Callable[[], None] | None = None,
     hints: ScanHints | None = None,
+    scratch_directory: Callable[[], str | None] = lambda: None,
 ) -> RecordReader:
     """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
     file = files[file_range.file]
@@ -769,7 +772,7 @@ def open_file_range(
         counters=counters,
         skip_record=skip_record,
         progress=progress,
-        _planning=ReadPlanning(hints=hints or ScanHints()),
+        _planning=ReadPlanning(hints=hints or ScanHints(), scratch_directory=scratch_directory),
     )
 
     if isinstance(file, InputFile):

@@ -29,6 +29,7 @@ class RecordBudget:
         *,
         batches: bool = False,
         progress: Callable[[], None] | None = None,
+        scratch_directory: Callable[[], str | None] = lambda: None,
     ) -> RecordReader:
         """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
         bad_records_seen: list[tuple[RecordPosition, str, str]] = []
@@ -42,6 +43,7 @@ class RecordBudget:
             lambda *bad: bad_records_seen.append(bad),
             batches=batches,
             progress=progress,
+            scratch_directory=scratch_directory,
         )
         context = ReadContext()
         if plan.bad_records != "fail":

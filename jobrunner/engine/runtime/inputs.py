@@ -126,7 +126,14 @@ class SplitInput:
                 self.bad.source = files[file_range.file].source
                 plan = self.bad.plan = self._plan.sources[self.bad.source]
                 yield open_range(
-                    plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
+                    plan,
+                    files,
+                    file_range,
+                    self._counters,
+                    self.bad.unread,
+                    batches=batches,
+                    progress=task.progress,
+                    scratch_directory=lambda: task.scratch_directory,
                 )
 
     def _remote_ranges(self) -> Iterator[tuple[FileInputFormat, ByteRange]]:

@@ -142,10 +142,13 @@ class PostgresSession(DatabaseSession):
         # All settings are local, because a pool such as PgBouncer gives the session to others afterwards.
         # A publisher that has waited for a lock must see what the lock's holder committed, hence READ COMMITTED.
         # Without a synchronous commit, a crash of the server could lose rows after the job has reported success.
+        # An administrator's lock_timeout stays if it is shorter. There, 0 means no limit.
+        wait_ms = max(1, round(self._wait_s * 1000))
         settings = f"""
             SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
             SET LOCAL application_name = '{self._name}';
-            SET LOCAL lock_timeout = {max(1, round(self._wait_s * 1000))};
+            SELECT set_config('lock_timeout', '{wait_ms}', true)
+            WHERE extract(epoch FROM current_setting('lock_timeout')::interval) * 1000 NOT BETWEEN 1 AND {wait_ms};
             SET LOCAL array_nulls = on;
             SET CONSTRAINTS ALL DEFERRED;
             SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"""

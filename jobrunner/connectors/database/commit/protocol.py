@@ -147,11 +147,14 @@ class DatabaseJob:
         return self._try(action, run, lock_timeouts.pause_s(self._settings.publish_attempts_max))
 
     def _try(self, action: str, run: Callable[[float], T], wait_s: float) -> T:
+        deadline = time.monotonic() + wait_s
         with database_errors(self.address, f"{action} {self.table}"):
             try:
                 return run(wait_s)
             except Exception as error:
                 if getattr(error, "sqlstate", None) == _LOCK_TIMEOUT_SQLSTATE:
+                    # The server's own limit may be shorter, and must not use up the job's tries within seconds.
+                    time.sleep(max(0, deadline - time.monotonic()))
                     # A paused publisher would hold its locks for ever. Ending its transaction is always safe, because
                     # the table's rows and the job's state roll back together.
                     with self._session(wait_s) as session:

@@ -1,15 +1,18 @@
-"""Writes to PostgreSQL as it is deployed: with a subscriber to its changes, and behind PgBouncer."""
+"""PostgreSQL as it is deployed: with a subscriber to its changes, behind PgBouncer, and with timeouts."""
 
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import msgspec
 import psycopg
 import pytest
 
 import jobrunner as jr
 from jobrunner.connectors.database.commit.committer import DatabaseCommitter
 from jobrunner.support.errors import CommitRefused, SpecError
+from jobrunner.support.settings.structs import OutputSection
 from jobrunner.testing.local import wait_until
 from tests.support.stores.databases import Db, prepare, run_job
 from tests.support.stores.postgres import Postgres, postgres
@@ -151,3 +154,50 @@ def test_job_reads_and_writes_through_a_pool_of_one(db: Db, server: Postgres, mo
         source.write_database(url, "trial", limit=1, **options)
         assert Db(url).location().leftovers() == []
     assert db.run("SELECT count(*), min(octet_length(body)) FROM t") == [(rows, 256_000)]
+
+
+@pytest.mark.parametrize("rows", [40_000, 3])
+def test_slow_function_runs_outside_the_reading_transaction(db: Db, rows: int) -> None:
+    """The function waits until the server has nothing left to time, and the role's limits are still in force."""
+    limits = ("statement_timeout", "idle_in_transaction_session_timeout")
+    db.run(*(f"ALTER DATABASE {db.url.rpartition('/')[2]} SET {name} = '1h'" for name in limits))
+    settings = " || ".join(f"current_setting('{name}')" for name in limits)
+    columns = f"id, pg_backend_pid() AS pid, {settings} AS limits, repeat('x', 1000) AS body"
+    source = jr.read_database(db.url, query=f"SELECT {columns} FROM generate_series(1, {rows}) id")
+
+    def label(row: dict) -> dict:
+        if row["id"] == 1:
+            session = f"SELECT 1 FROM pg_stat_activity WHERE pid = {row['pid']}"
+            wait_until(lambda: not db.run(session), what="the end of the session")
+        return {"id": row["id"], "limits": row["limits"], "size": len(row["body"])}
+
+    source.map(label).write_database(db.url, "t", inline=True)
+    assert db.run("SELECT count(DISTINCT id), sum(size), min(limits) FROM t") == [(rows, 1000 * rows, "1h1h")]
+
+
+def test_reader_that_stops_early_cancels_its_query(db: Db) -> None:
+    columns = "id, repeat('x', 1 << 20) AS body, CASE WHEN id = 12 THEN pg_sleep(600)::text END AS pause"
+    source = jr.read_database(db.url, query=f"SELECT {columns} FROM generate_series(1, 12) id")
+    sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+
+    def when_sleeping(row: dict) -> int:
+        wait_until(lambda: db.run(sleeping), what="the last row")
+        return row["id"]
+
+    assert source.map(when_sleeping).take(1, inline=True) == [1]
+    wait_until(lambda: not db.run(sleeping), what="the end of the query")
+
+
+def test_commit_keeps_a_shorter_lock_timeout_and_still_waits_for_the_lock(db: Db) -> None:
+    db.run("CREATE TABLE t (line text, seen text DEFAULT current_setting('lock_timeout'))")
+    db.run(f"ALTER DATABASE {db.url.rpartition('/')[2]} SET lock_timeout = '500ms'")
+    plan = msgspec.structs.replace(db.plan(1, "append"), output_settings=OutputSection(retry_ms=600))
+    winners = prepare(plan, parts=1)
+    waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
+    with ThreadPoolExecutor() as pool, psycopg.connect(db.url) as application:
+        application.execute("LOCK TABLE t")
+        publishing = pool.submit(DatabaseCommitter(plan).publish, winners)
+        wait_until(lambda: db.run(waiting), what="the first try")
+        wait_until(lambda: not db.run(waiting), what="its timeout")
+    publishing.result()
+    assert db.run("SELECT seen FROM t") == [("500ms",)]

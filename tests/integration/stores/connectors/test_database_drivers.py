@@ -13,6 +13,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.connectors.database.source import ColumnRange, range_conditions
+from jobrunner.testing.local import wait_until
 from tests.support.stores.mariadb import mariadb
 from tests.support.stores.postgres import postgres
 
@@ -137,26 +138,51 @@ def test_wrong_statement_gives_one_line(connect: Callable, options: dict, messag
 
 @pytest.mark.parametrize("driver", ["pymysql", "psycopg"])
 def test_connection_lost_between_batches_repeats_the_task(driver: str, drivers: dict, tmp_path: Path) -> None:
-    """The task would not fail if the driver had fetched all rows before the first was processed."""
+    """The last row waits for the gate. The task would hang if it fetched all rows before it processed the first."""
     connect = drivers[driver]
-    session, numbers, kill = ("CONNECTION_ID()", "seq_1_to_60000", "KILL {}")
+    session, numbers, kill, sleep = ("CONNECTION_ID()", "seq_1_to_60000", "KILL {}", "SLEEP(seconds)")
     if driver == "psycopg":
-        session, numbers, kill = (
+        session, numbers, kill, sleep = (
             "pg_backend_pid()",
             "generate_series(1, 60000) seq",
             "SELECT pg_terminate_backend({})",
+            "length(pg_sleep(seconds)::text)",
         )
+    execute(connect, "CREATE TABLE gate AS SELECT 600 AS seconds")
 
     def cut_once(row: dict) -> dict:
         if row["seq"] == 1 and not (tmp_path / "cut").exists():
             (tmp_path / "cut").touch()
-            execute(connect, kill.format(row["pid"]))
+            execute(connect, "UPDATE gate SET seconds = 0", kill.format(row["pid"]))
         return {"seq": row["seq"]}
 
-    rows = jr.read_database(connect, query=f"SELECT seq, {session} AS pid, REPEAT('x', 1000) AS pad FROM {numbers}")
+    columns = f"seq, {session} AS pid, REPEAT('x', 1000) AS pad, CASE WHEN seq = 60000 THEN {sleep} END AS pause"
+    rows = jr.read_database(connect, query=f"SELECT {columns} FROM gate, {numbers}")
     result = rows.map(cut_once, on_error="skip").write_json(tmp_path / "out", masters=1)
     assert result.status.stages[0].attempts["failed"] == 1
     assert [row["seq"] for row in jr.open_output(tmp_path / "out")] == list(range(1, 60_001))
+
+
+@pytest.mark.parametrize("driver", ["pymysql", "psycopg"])
+def test_connection_is_closed_while_the_function_has_its_first_row(driver: str, drivers: dict[str, Callable]) -> None:
+    connect = drivers[driver]
+    session, numbers, sessions = ("CONNECTION_ID()", "seq_1_to_20000", "SELECT id FROM information_schema.processlist")
+    if driver == "psycopg":
+        session, numbers = ("pg_backend_pid()", "generate_series(1, 20000) seq")
+        sessions = "SELECT pid AS id FROM pg_stat_activity"
+
+    def is_open(pid: int) -> bool:
+        with closing(connect()) as connection, closing(connection.cursor()) as cursor:
+            cursor.execute(f"SELECT 1 FROM ({sessions}) s WHERE id = {pid}")
+            return bool(cursor.fetchall())
+
+    def wait_at_first(row: dict) -> int:
+        if row["seq"] == 1:
+            wait_until(lambda: not is_open(row["pid"]), what="the end of the session")
+        return row["seq"]
+
+    rows = jr.read_database(connect, query=f"SELECT seq, {session} AS pid, REPEAT('x', 1000) AS pad FROM {numbers}")
+    assert rows.map(wait_at_first).collect(inline=True) == list(range(1, 20_001))
 
 
 def test_misuse_is_refused_with_advice() -> None:
