@@ -144,7 +144,7 @@ class SubmitJob(Message, frozen=True):
     slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
     resources: ResourceRequest = ResourceRequest()  # The default for stages without a request of their own.
     speculative_max: Natural = 10  # Limit on the job's speculative attempts.
-    sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
+    sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     rules: HostRules = HostRules()
     large_blobs: tuple[LargeBlob, ...] = ()  # The blobs outside the replicated state. They may include the plan.
@@ -162,6 +162,7 @@ class SubmitJob(Message, frozen=True):
     is_incremental: bool = False  # The commit records the input as loaded, so failed records never return.
     # By stage, a dataset's expensive call whose rows only `repartition` may spread. For advice only.
     uneven_calls: dict[StageName, str] = msgspec.field(default_factory=dict)
+    output_table: str = ""  # For a table in a database, its URL with all defaults resolved. For display only.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

@@ -7,7 +7,8 @@ result. Modules that only some jobs need are imported lazily.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -23,8 +24,9 @@ from jobrunner.client.submission.resuming import find_resumption
 from jobrunner.client.submission.shuffle_choice import choose_shuffle, with_known_memory
 from jobrunner.client.submission.trial import check_trial_output
 from jobrunner.cluster.run_directory import is_own_temporary_output
-from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped
 from jobrunner.data.formats.registry import require_extras
+from jobrunner.data.formats.source_kinds import QuerySource
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.traffic import traffic
@@ -196,11 +198,18 @@ def _shown_sources(request: JobRequest) -> tuple[str, ...]:
     """Return the first input URLs for `status`. Paths are made absolute, since they are viewed from elsewhere."""
     shown = list[str]()
     for urls, format in request.sources():
-        for url in urls[: SOURCES_MAX - len(shown)]:
-            if isinstance(format, FileInputFormat):
-                url = pipe_name(url) or canonical_url(url)
-            shown.append(shown_url(url))
+        shown += map(shown_url, islice(_locations(urls, format), SOURCES_MAX - len(shown)))
     return tuple(shown)
+
+
+def _locations(urls: Sequence[str], format: InputFormat) -> Iterable[str]:
+    if isinstance(format, FileInputFormat):
+        return (pipe_name(url) or canonical_url(url) for url in urls)
+    source = unwrapped(format).open_source()
+    if isinstance(source, QuerySource):
+        return source.shown_urls(urls)
+    # A table has the name that its writer reports, so that a catalog can connect the two jobs.
+    return [table.location for table in source.provenance(urls).latest_versions()] or urls
 
 
 def _log_plan_warnings(request: JobRequest, plan: JobPlan) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import BinaryIO, get_args
 from urllib.parse import quote, unquote
 
@@ -14,6 +14,7 @@ from jobrunner.connectors.database.address import (
     DatabaseError,
     Relation,
     TableName,
+    database_errors,
     parse_address,
     parse_table,
 )
@@ -94,6 +95,17 @@ class Database(msgspec.Struct, InputFormat, DatabaseFormat, frozen=True):
             if getattr(self, option):
                 raise SpecError(f"output_format: Database({option}=...) is only for input")
 
+    def table_url(self, text: str) -> str:
+        address = parse_address(self.url)
+        table = named_table(self, text)
+        if address.kind == "sqlite":
+            return _table_url(address.url, TableName("", table.name))
+        # It imports the driver.
+        from jobrunner.connectors.database.postgresql import locate
+
+        with database_errors(address, f"find {table}"):
+            return _table_url(*locate(address, table))
+
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         return self._new_table_output().stored_schema(schema)
 
@@ -121,6 +133,9 @@ class SqlSource(QuerySource):
         if self.format.table is not None:
             return (self.format.table,)
         return ()
+
+    def shown_urls(self, urls: Sequence[str]) -> Iterable[str]:
+        return map(self.format.table_url, urls) if self.format.query is None else [self.format.url]
 
     def provenance(self, urls: Sequence[str]) -> Provenance:
         relations = tuple((self.format.url, relation.sql) for relation in input_relations(self.format, urls))
@@ -210,7 +225,11 @@ def input_relations(format: Database, urls: Sequence[str]) -> list[Relation]:
 
 def output_url(format: Database, text: str) -> str:
     """Return the URL that identifies a table in locks, reports and `gc`, given a run's `output`."""
-    return f"{format.url}#{quote(str(named_table(format, text)), safe='')}"
+    return _table_url(format.url, named_table(format, text))
+
+
+def _table_url(database: str, table: TableName) -> str:
+    return f"{database}#{quote(str(table), safe='')}"
 
 
 def parse_output_url(url: str) -> tuple[DatabaseAddress, TableName | None]:

@@ -363,6 +363,10 @@ class DatabaseFormat(TransactionalFormat):
 
     __slots__ = ()
 
+    def table_url(self, text: str) -> str:
+        """Return `DATABASE_URL#TABLE` for a run's `input` or `output`, with all defaults resolved. Raises SpecError."""
+        raise NotImplementedError
+
 
 def part_sink(format: OutputFormat) -> PartSink:
     if isinstance(format, TransactionalFormat):

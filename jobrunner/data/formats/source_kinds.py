@@ -1,6 +1,6 @@
 """What the planner knows about some built-in sources, beyond the public `DataSource`."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from jobrunner.data.formats.binary.whole_files import Files
@@ -23,6 +23,10 @@ class QuerySource(DataSource):
     def default_urls(self) -> tuple[str, ...]:
         """The input to read if the run does not name any."""
         return ()
+
+    def shown_urls(self, urls: Sequence[str]) -> Iterable[str]:
+        """Return names for the input that also identify it outside this run, if possible. Raises SpecError."""
+        return urls
 
 
 class ListedFileSource(FileSource):

@@ -569,6 +569,7 @@ def build_job(
         command=request.command,
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
+        output_table=request.output_table(),
         lock_service=settings.output.external_lock,
         rules=_host_rules(plan, settings),
         large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),

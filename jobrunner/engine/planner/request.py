@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.outputs import TransactionalFormat
+from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
@@ -39,6 +39,11 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
         for urls, source in zip(self.input, self.graph.sources, strict=True):
             yield urls, source.format
+
+    def output_table(self) -> str:
+        """Return the full URL of the output if it is a table in a database, or else "". Raises SpecError."""
+        format = self.graph.output_format
+        return format.table_url(self.output) if isinstance(format, DatabaseFormat) else ""
 
     @property
     def params(self) -> "Params":

@@ -4,9 +4,10 @@ Source: OpenLineage 2-0-2 (openlineage.io/spec). Field names and order follow th
 """
 
 import uuid
+from urllib.parse import unquote
 
 import jobrunner
-from jobrunner.data.storage.urls import is_local
+from jobrunner.data.storage.urls import is_database_url, is_local
 from jobrunner.master.notifications.outbox import Notification
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.ids import job_number
@@ -28,7 +29,7 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
         run_facets["errorMessage"] = error
 
     job_type = _facet("JobTypeJobFacet", "2-0-4", processingType="BATCH", integration="JOBRUNNER", jobType="JOB")
-    output = dataset(status.output)
+    output = dataset(status.output_table or status.output)
     if notification.event == "committed":
         totals = {"rowCount": status.written.records, "size": status.written.bytes, "fileCount": status.written.files}
         output["outputFacets"] = {"outputStatistics": _facet("OutputStatisticsOutputDatasetFacet", "1-0-2", **totals)}
@@ -38,7 +39,7 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
         "eventTime": rfc3339(notification.at_ms),
         "run": {"runId": str(uuid.UUID(int=job_number(status.id))), "facets": run_facets},
         "job": {"namespace": namespace, "name": status.name, "facets": {"jobType": job_type}},
-        "inputs": [dataset(url) for url in status.sources],
+        "inputs": [dataset(url) for url in status.sources if _is_dataset(url)],
         "outputs": [output],
         "producer": PRODUCER,
         "schemaURL": f"{_SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent",
@@ -50,12 +51,26 @@ def _facet(name: str, version: str, **fields: object) -> dict[str, object]:
     return {"_schemaURL": f"{_SPEC}/facets/{version}/{name}.json#/$defs/{name}", "_producer": PRODUCER, **fields}
 
 
+def _is_dataset(source: str) -> bool:
+    """Return False for an input without a location, such as a query or items, which a catalog would take for a file."""
+    if is_database_url(source):
+        return "#" in source
+    return source.startswith("/") or not is_local(source)
+
+
 def dataset(url: str) -> dict[str, object]:
     """Convert a canonical URL to a dataset, following the naming conventions that other tools use."""
     if is_local(url):
         return {"namespace": "file", "name": url}
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
+    if scheme == "postgresql":
+        database, _, table = path.rpartition("#")
+        return {"namespace": f"postgres://{host}", "name": unquote(f"{database}.{table}")}
+    # The conventions omit SQLite.
+    if scheme == "sqlite":
+        database, _, table = url.rpartition("#")
+        return {"namespace": database, "name": unquote(table)}
     if scheme not in _SCHEMES:
         # File system paths start with a slash.
         path = slash + path

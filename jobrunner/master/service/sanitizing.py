@@ -62,6 +62,7 @@ def _sanitize_job(job: SubmitJob) -> SubmitJob:
         command=escape_controls(job.command),
         params={name: escape_controls(value) for name, value in job.params.items()},
         sources=tuple(map(sanitize, job.sources)),
+        output_table=sanitize(job.output_table),
     )
 
 

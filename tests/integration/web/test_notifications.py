@@ -6,17 +6,21 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 from openlineage.client.event_v2 import InputDataset, OutputDataset, Run, RunEvent, RunState
 from openlineage.client.event_v2 import Job as LineageJob
 from openlineage.client.facet_v2 import error_message_run, job_type_job, output_statistics_output_dataset
 from openlineage.client.serde import Serde
 from standardwebhooks import Webhook
 
+import jobrunner as jr
 from jobrunner import Job, Sum
 from jobrunner.support.ids import job_number
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.integration.web.receiver import Receiver
+from tests.support.stores.databases import Db
+from tests.support.stores.postgres import postgres
 
 SECRET = "whsec_" + base64.b64encode(b"a key of 32 bytes for this test!").decode()
 
@@ -55,6 +59,30 @@ def test_notifications_report_inputs_outputs_and_failure_cause(tmp_path: Path) -
     check_webhooks(receiver, good, bad)
     check_lineage(receiver, good, bad, tmp_path)
     assert cluster_secret_is_absent(receiver)
+
+
+def test_lineage_names_tables_as_other_tools_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    jr.from_items([{"id": 1}]).write_delta("visits", inline=True)
+    with Receiver() as receiver, postgres() as server:
+        Db(server.url).run("CREATE SCHEMA shop", "CREATE TABLE orders AS SELECT 1::bigint AS id")
+        Db(server.url).run("ALTER ROLE postgres SET search_path = shop, public")
+        # The URL leaves the port, the database and the schemas to defaults.
+        monkeypatch.setenv("PGPORT", str(server.port))
+        url = "postgresql://postgres@127.0.0.1"
+        query = jr.read_database(url, query="SELECT 2::bigint AS id")
+        rows = jr.read_database(url, "orders").union(query).union(jr.read_delta("visits"))
+        with LocalCluster(masters=1, workers=1, settings=settings(receiver, tmp_path, "openlineage")) as cluster:
+            rows.write_database(url, "all totals", cluster=cluster)
+            wait_until(lambda: len(receiver.got) >= 2, what="the last notification")
+
+    namespace = f"postgres://127.0.0.1:{server.port}"
+    for event in (one.json for one in receiver.got):
+        inputs = {(one["namespace"], one["name"]) for one in event["inputs"]}
+        assert inputs == {(namespace, "postgres.public.orders"), ("file", str(tmp_path / "visits"))}
+        assert [(one["namespace"], one["name"]) for one in event["outputs"]] == [
+            (namespace, "postgres.shop.all totals")
+        ]
 
 
 def cluster_secret_is_absent(receiver: Receiver) -> bool:

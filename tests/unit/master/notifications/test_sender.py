@@ -244,3 +244,7 @@ def test_webhook_payload_size_is_bounded() -> None:
 def test_lineage_names_start_with_a_slash_only_on_file_systems() -> None:
     assert dataset("hdfs://node:8020/a/b") == {"namespace": "hdfs://node:8020", "name": "/a/b"}
     assert dataset("s3://bucket/a/b") == {"namespace": "s3://bucket", "name": "a/b"}
+
+
+def test_lineage_names_a_sqlite_table_within_its_file() -> None:
+    assert dataset("sqlite:////data/a#1.db#my%23table") == {"namespace": "sqlite:////data/a#1.db", "name": "my#table"}
