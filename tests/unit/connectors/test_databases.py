@@ -265,3 +265,15 @@ def test_job_id_is_refused_for_another_query(create, tmp_path):
     load(1)
     with pytest.raises(jr.SpecError, match="other input"):
         load(2)
+
+
+def test_old_sqlite_reads_but_is_refused_for_writing(create, tmp_path, monkeypatch):
+    url = table_with(create, "int", [1])
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
+    monkeypatch.setattr(sqlite3, "sqlite_version", "3.34.1")
+    rows = jr.read_database(url, "t")
+    assert rows.collect(inline=True) == [{"c": 1}]
+    for target in (url, f"sqlite:///{tmp_path}/new.db"):
+        with pytest.raises(jr.SpecError, match=r"3\.35 or later.*3\.34\.1"):
+            rows.write_database(target, "copy", inline=True)
+    assert not (tmp_path / "new.db").exists()

@@ -34,6 +34,7 @@ from jobrunner.connectors.database.commit.protocol import (
     session_for,
 )
 from jobrunner.connectors.database.commit.session import RESERVED_PREFIX
+from jobrunner.connectors.database.commit.sqlite import check_sqlite_version
 from jobrunner.connectors.database.format import Database, named_table, output_url
 from jobrunner.connectors.database.output import DatabaseOutput
 from jobrunner.connectors.database.writing.parts import DatabaseTarget
@@ -99,6 +100,8 @@ class DatabaseCommitter(OutputCommitter):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         format = _format_of(request)
         address = parse_address(format.url)
+        if address.kind == "sqlite":
+            check_sqlite_version()
         check_file_system(address.path, request.settings, is_sqlite=True)
         table = named_table(format, request.url)
         if table.name.lower().startswith(RESERVED_PREFIX):

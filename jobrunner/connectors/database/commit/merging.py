@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from jobrunner.commit.committer import key_conflict
 from jobrunner.connectors.database.address import quoted
-from jobrunner.connectors.database.commit.session import DatabaseSession, MergeSteps, column_list
+from jobrunner.connectors.database.commit.session import MISSING_ROWS, DatabaseSession, MergeSteps, column_list
 from jobrunner.connectors.database.writing.parts import RowBlock, TargetColumn
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.support.errors import SpecError
@@ -72,7 +72,7 @@ class SqlMerge:
         self._deduplicate()
         self._check_key_formats()
         failpoint("database.merge.decided")
-        counts = session.run_merge(self._statements())
+        counts = session.run_merge(self._statements(), missing=self._missing_rows_sql())
         session.run(f"DROP TABLE {self._new_rows}")
         return counts
 
@@ -132,7 +132,7 @@ class SqlMerge:
             )
 
     def _statements(self) -> MergeSteps[str]:
-        table = self._session.indexed_rows_sql()
+        table = self._session.table.sql
         is_deletion = self._deletion_sql("given")
         new_row_wins = self._keys_match
         if self._rule.sequence_by is not None:
@@ -141,10 +141,7 @@ class SqlMerge:
 
         delete = ""
         if self._rule.delete_if is not None:
-            delete = f"""
-                DELETE FROM {table} WHERE ({", ".join(self._keys)}) IN (
-                    SELECT {self._key_sql("given")} FROM {self._new_rows} AS given, {table} AS stored
-                    WHERE {new_row_wins} AND {is_deletion})"""
+            delete = self._session.deletion_sql(self._keys, f"{new_row_wins} AND {is_deletion}")
 
         update = ""
         if self._value_names:
@@ -156,12 +153,15 @@ class SqlMerge:
         # The sort finds all missing rows before the first is inserted. Otherwise a query plan made for an empty table
         # might scan the growing table once for each row.
         insert = f"""
-            INSERT INTO {self._session.table.sql} ({column_list(self._stored_columns)})
-            WITH _jobrunner_missing AS MATERIALIZED (
-                SELECT {column_list(self._stored_columns)} FROM {self._new_rows} AS given
-                WHERE NOT {is_deletion} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._keys_match}))
-            SELECT * FROM _jobrunner_missing ORDER BY {", ".join(self._keys)}"""
+            INSERT INTO {table} ({column_list(self._stored_columns)})
+            SELECT * FROM {MISSING_ROWS} ORDER BY {", ".join(self._keys)}"""
         return MergeSteps(delete=delete, update=update, insert=insert)
+
+    def _missing_rows_sql(self) -> str:
+        return f"""
+            SELECT {column_list(self._stored_columns)} FROM {self._new_rows} AS given
+            WHERE NOT {self._deletion_sql("given")}
+                AND NOT EXISTS (SELECT 1 FROM {self._session.table.sql} AS stored WHERE {self._keys_match})"""
 
     def _key_sql(self, row: str) -> str:
         return ", ".join(f"{row}.{term}" for term in self._keys)

@@ -21,6 +21,7 @@ from jobrunner.connectors.database.address import DatabaseAddress, DatabaseError
 from jobrunner.connectors.database.commit.session import (
     CREATE_JOBS,
     JOBS,
+    MISSING_ROWS,
     RESERVED_PREFIX,
     DatabaseSession,
     MergeSteps,
@@ -38,10 +39,6 @@ _STAGING_PREFIX = f"{RESERVED_PREFIX}staging_"
 # Two sessions that create the same table may get any of these errors, even with IF NOT EXISTS.
 _CREATE_CONFLICTS = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
 
-_SCHEMA = """
-SELECT coalesce(
-    (SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE pg_class.oid = to_regclass($1)),
-    current_schema())"""
 _SCHEMAS = "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = $1 ORDER BY 1"
 # Selects the fields of TargetColumn. The recursion resolves a domain to its base type, and an array to its item type.
 _COLUMNS = """
@@ -85,6 +82,15 @@ WITH RECURSIVE family AS (
 _CASCADING_TABLES = f"""{_WITH_DESCENDANTS}
 SELECT conrelid::regclass::text FROM pg_constraint JOIN family ON confrelid = member
 WHERE conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
+# The tables that inherit, and may repeat a key with the columns $2. A partition always has its parent's indexes.
+_CHILDREN_WITHOUT_KEY = f"""{_WITH_DESCENDANTS}
+SELECT member::regclass::text FROM family JOIN pg_class own ON own.oid = member
+WHERE member <> to_regclass($1) AND NOT relispartition AND NOT EXISTS (
+    SELECT FROM pg_index WHERE indrelid = member AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+        AND $2::text[] @> ARRAY(
+            SELECT attname::text FROM pg_attribute
+            WHERE attrelid = member AND attnum = ANY((indkey::int2[])[0:indnkeyatts - 1])))
+LIMIT 1"""
 # In logical replication, a table's partition may be published under the name of an ancestor.
 _WITHOUT_REPLICA_IDENTITY = f"""{_WITH_DESCENDANTS}
 SELECT member::regclass::text, pubname
@@ -158,7 +164,7 @@ class PostgresSession(DatabaseSession):
 
     def default_schema(self) -> str:
         """Return the schema that an unqualified table name resolves to, or in which the table would be created."""
-        [(schema,)] = self.execute(_SCHEMA, self.table.sql)
+        [(schema,)] = self.execute(postgresql.SCHEMA_OF_TABLE, self.table.sql)
         if schema is None:
             raise SpecError(f"the search_path has no schema for the table {self.table}; name one, as SCHEMA.NAME")
         return str(schema)
@@ -194,7 +200,7 @@ class PostgresSession(DatabaseSession):
         [(is_table, has_policies, may_insert, may_delete, may_merge)] = self.execute(_TABLE_PERMISSIONS, self.table.sql)
 
         if not is_table:
-            raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
+            raise SpecError(f"{self.table} is a view, a foreign table or the like; name an ordinary table")
         if has_policies:
             raise SpecError(f"{self.table} has row-level security, so COPY cannot write; use a role that bypasses it")
         if not may_insert:
@@ -203,6 +209,13 @@ class PostgresSession(DatabaseSession):
             raise SpecError(f"a merge needs the privileges SELECT and UPDATE on {self.table}, and TEMPORARY")
         if target.merge and (rules := self.execute(_RULES, self.table.sql, bool(target.merge.delete_if))):
             raise SpecError(f"{self.table} has the rule {rules[0][0]}, which a merge cannot apply; make it a trigger")
+        # Such a child may hold the history of the table's rows, which a merge would rewrite.
+        if target.merge and (children := self.execute(_CHILDREN_WITHOUT_KEY, self.table.sql, list(target.merge.on))):
+            [(child,)] = children
+            raise SpecError(
+                f"a merge into {self.table} would also change {child}, which inherits from it and has no unique index "
+                f"on {', '.join(target.merge.on)}; create one, or detach it with ALTER TABLE ... NO INHERIT"
+            )
         if (is_overwrite or (target.merge and target.merge.delete_if)) and not may_delete:
             raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
 
@@ -285,10 +298,8 @@ class PostgresSession(DatabaseSession):
         indexes = self.execute(_UNIQUE_INDEXES, self.table.sql)
         return [{name: quoted(name) + collation for name, collation in key.items()} for (key,) in indexes]
 
-    def indexed_rows_sql(self) -> str:
-        """Return SQL for the rows that the table's indexes cover, which excludes those of inheriting tables."""
-        [(is_plain,)] = self.execute("SELECT relkind = 'r' FROM pg_class WHERE oid = to_regclass($1)", self.table.sql)
-        return f"ONLY {self.table.sql}" if is_plain else self.table.sql
+    def deletion_sql(self, keys: Sequence[str], condition: str) -> str:
+        return f"DELETE FROM {self.table.sql} AS stored USING {self.temporary_table.sql} AS given WHERE {condition}"
 
     def sort_term(self, value: str, column: TargetColumn) -> str:
         if column.type.startswith(("real", "double precision", "numeric")):
@@ -301,17 +312,19 @@ class PostgresSession(DatabaseSession):
         # This operator compares the stored bytes, so it also supports types without equality, such as json.
         return f"(ROW({', '.join(left)})::record *<> ROW({', '.join(right)})::record)"
 
-    def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+    def run_merge(self, statements: MergeSteps[str], *, missing: str) -> MergeSteps[int]:
         # Use a single statement, because foreign keys are checked at the end of each statement. The steps run in the
         # order in which the final SELECT counts their rows.
-        steps = []
+        steps = [f"{MISSING_ROWS} AS MATERIALIZED ({missing})"]
         counts = []
         for number, statement in enumerate(statements):
             query = f"{statement} RETURNING 1" if statement else "SELECT LIMIT 0"
             steps.append(f"step_{number} AS ({query})")
             counts.append(f"(SELECT count(*) FROM step_{number})")
-        [row] = self.run(f"WITH {', '.join(steps)} SELECT {', '.join(counts)}")
-        return MergeSteps(*row)
+        # An INSERT does not return the rows that a trigger has routed to a child table.
+        counts.append(f"(SELECT count(*) FROM {MISSING_ROWS})")
+        [(deleted, updated, _, inserted)] = self.run(f"WITH {', '.join(steps)} SELECT {', '.join(counts)}")
+        return MergeSteps(delete=deleted, update=updated, insert=inserted)
 
     def terminate_stalled_sessions(self) -> None:
         """Roll back the transactions of paused processes that work on this table."""

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from jobrunner.connectors.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
 from jobrunner.connectors.database.commit.merging import SqlMerge, check_keys_are_new
 from jobrunner.connectors.database.commit.session import DatabaseSession, StagingArea
-from jobrunner.connectors.database.commit.sqlite import DirectoryStaging, SqliteSession
+from jobrunner.connectors.database.commit.sqlite import DirectoryStaging, SqliteSession, check_sqlite_version
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
 from jobrunner.data.storage.filesystem import exists, is_directory
 from jobrunner.protocol.run_report import Commit
@@ -59,6 +59,7 @@ def open_session(
     """Connect. `wait_s` limits the wait for each lock. With `may_create`, a missing SQLite file is created."""
     EXTRAS[address.kind].require("the format Database")
     if address.kind == "sqlite":
+        check_sqlite_version()
         return SqliteSession(address, table, wait_s=wait_s, may_create=may_create)
     from jobrunner.connectors.database.commit.postgresql import PostgresSession
 

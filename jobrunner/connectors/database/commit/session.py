@@ -15,6 +15,7 @@ from jobrunner.support.ids import JobId
 JOBS = "_jobrunner_jobs"
 
 RESERVED_PREFIX = "_jobrunner_"
+MISSING_ROWS = f"{RESERVED_PREFIX}missing"
 
 T = TypeVar("T")
 Send = Callable[[Callable[[], object]], object]  # Runs a request with the caller's retries and error handling.
@@ -143,9 +144,9 @@ class DatabaseSession(ABC):
     def unique_indexes(self) -> list[dict[str, str]]:
         """For each non-partial unique index, map its column names to SQL expressions with the index's collation."""
 
-    def indexed_rows_sql(self) -> str:
-        """Return SQL for the rows that the table's indexes cover, which excludes the rows of child tables."""
-        return self.table.sql
+    @abstractmethod
+    def deletion_sql(self, keys: Sequence[str], condition: str) -> str:
+        """Return a DELETE for each row `stored` that meets a condition with a row `given` of the temporary table."""
 
     @abstractmethod
     def sort_term(self, value: str, column: TargetColumn) -> str:
@@ -160,8 +161,11 @@ class DatabaseSession(ABC):
         """Return the condition that two lists of values are not identical, whatever their collations."""
 
     @abstractmethod
-    def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
-        """Run the statements that are not empty, and count their rows. Foreign keys are not checked in between."""
+    def run_merge(self, statements: MergeSteps[str], *, missing: str) -> MergeSteps[int]:
+        """Run the statements that are not empty, and count their rows. Foreign keys are not checked in between.
+
+        The INSERT reads the result of the query `missing`, under the name MISSING_ROWS.
+        """
 
     def has_rows(self) -> bool:
         """Return True if the table has a row that this role can see."""

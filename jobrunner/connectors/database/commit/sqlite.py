@@ -5,6 +5,7 @@ import errno
 import os
 import re
 import shutil
+import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -18,6 +19,7 @@ from jobrunner.connectors.database.address import DatabaseAddress, TableName, qu
 from jobrunner.connectors.database.commit.session import (
     CREATE_JOBS,
     JOBS,
+    MISSING_ROWS,
     RESERVED_PREFIX,
     DatabaseSession,
     MergeSteps,
@@ -33,6 +35,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 
+_VERSION_MIN = (3, 35)  # It added RETURNING.
 _CHUNK_BYTES = 1 << 20
 _STAGING_INFIX = "-jobrunner-"
 # The text forms in which jobrunner writes UUIDs and times.
@@ -45,6 +48,16 @@ WHERE other.type = 'table' AND key."table" = $1 COLLATE NOCASE AND other.name <>
     AND key.on_delete NOT IN ('NO ACTION', 'RESTRICT')"""
 _SELF_CASCADING = """
 SELECT 1 FROM pragma_foreign_key_list($1) WHERE "table" = $1 COLLATE NOCASE AND on_delete = 'CASCADE'"""
+
+
+def check_sqlite_version() -> None:
+    """Raise SpecError if this Python's SQLite cannot run the statements of a commit."""
+    if sqlite3.sqlite_version_info < _VERSION_MIN:
+        needed = ".".join(map(str, _VERSION_MIN))
+        raise SpecError(
+            f"writing to SQLite needs version {needed} or later, but this Python has {sqlite3.sqlite_version}; "
+            "use a Python with a newer SQLite on the submitter and on all workers"
+        )
 
 
 class SqliteSession(DatabaseSession):
@@ -139,6 +152,13 @@ class SqliteSession(DatabaseSession):
         primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)
         return [*indexes, {name: quoted(name) for (name,) in primary}]
 
+    def deletion_sql(self, keys: Sequence[str], condition: str) -> str:
+        table = self.table.sql
+        return f"""
+            DELETE FROM {table} WHERE ({", ".join(keys)}) IN (
+                SELECT {", ".join(f"given.{term}" for term in keys)}
+                FROM {self.temporary_table.sql} AS given, {table} AS stored WHERE {condition})"""
+
     def sort_term(self, value: str, column: TargetColumn) -> str:
         if column.type.upper().startswith("DECIMAL TEXT"):
             return f"{value} COLLATE jobrunner_decimal"
@@ -165,12 +185,14 @@ class SqliteSession(DatabaseSession):
         exact = [f"{value} COLLATE BINARY" for value in left]
         return f"(({', '.join(exact)}) IS NOT ({', '.join(right)}))"
 
-    def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+    def run_merge(self, statements: MergeSteps[str], *, missing: str) -> MergeSteps[int]:
+        self.run(f"CREATE TEMP VIEW {MISSING_ROWS} AS {missing}")
         order = list(statements)
         # Move child rows before their old parent is deleted.
         if self.execute(_SELF_CASCADING, self.table.name):
             order = [statements.update, statements.delete, statements.insert]
         counts = {statement: self._connection.execute(statement).rowcount for statement in order if statement}
+        self.run(f"DROP VIEW {MISSING_ROWS}")
         return MergeSteps(*(counts.get(statement, 0) for statement in statements))
 
 

@@ -264,11 +264,84 @@ def test_application_can_update_the_row_that_it_has_locked(db: Db) -> None:
 
 
 @only_postgresql
-def test_tables_that_inherit_stay_and_rules_are_refused(db: Db) -> None:
-    db.run("CREATE TABLE t (id int PRIMARY KEY, n int)", "CREATE TABLE history () INHERITS (t)")
-    db.run("INSERT INTO t VALUES (1, 0), (2, 0)", "INSERT INTO history VALUES (1, 0), (2, 0), (3, 0)")
-    assert merge(db, {"id": [1, 2, 3], "n": [5] * 3, "gone": [False, True, False]}, delete_if="gone") == (1, 1, 1)
-    assert db.run("SELECT n FROM history") == [(0,)] * 3
+def test_rows_that_a_trigger_routes_to_child_tables_are_merged(db: Db) -> None:
+    route = "IF new.id < 10 THEN INSERT INTO low VALUES (new.*); ELSE INSERT INTO high VALUES (new.*); END IF"
+    db.run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int)",
+        "CREATE TABLE low (PRIMARY KEY (id)) INHERITS (t)",
+        "CREATE TABLE high (note text, UNIQUE (id) INCLUDE (n)) INHERITS (low)",
+        f"CREATE FUNCTION route() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {route}; RETURN NULL; END'",
+        "CREATE TRIGGER route BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION route()",
+        "INSERT INTO t VALUES (1, 0), (2, 0), (11, 0), (12, 0)",
+    )
+    changes = {"id": [1, 2, 3, 11, 12, 13], "n": [5] * 6, "gone": [True, False, False] * 2}
+    assert merge(db, changes, delete_if="gone") == (2, 2, 2)
+    assert merge(db, changes, delete_if="gone") == (0, 0, 0)
+    assert db.run("SELECT tableoid::regclass::text, id, n FROM t ORDER BY id") == [
+        ("low", 2, 5), ("low", 3, 5), ("high", 12, 5), ("high", 13, 5)
+    ]  # fmt: skip
+
+    offered = jr.from_arrow(pa.table({"id": [2, 12, 14], "n": [6] * 3}))
+    offered.skip_existing(jr.read_database(db.url, "t"), on="id").write_database(db.url, "t", mode="append", **INLINE)
+    assert db.run("SELECT id FROM t WHERE n = 6") == [(14,)]
+
+
+@only_postgresql
+def test_each_row_of_a_key_in_several_child_tables_has_its_own_sequence(db: Db) -> None:
+    db.run("CREATE TABLE t (id int PRIMARY KEY, n int)", "CREATE TABLE archive (PRIMARY KEY (id)) INHERITS (t)")
+    db.run("INSERT INTO t VALUES (1, 9), (2, 9)", "INSERT INTO archive VALUES (1, 0), (2, 0)")
+    assert merge(db, {"id": [1, 2], "n": [5, 5], "gone": [True, False]}, sequence_by="n", delete_if="gone") == (0, 1, 1)
+    assert db.run("SELECT * FROM t ORDER BY id, n") == [(1, 9), (2, 5), (2, 9)]
+
+
+@only_postgresql
+def test_rows_in_nested_partitions_are_merged(db: Db) -> None:
+    db.run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id)",
+        "CREATE TABLE low PARTITION OF t FOR VALUES FROM (0) TO (10) PARTITION BY LIST (id)",
+        "CREATE TABLE lowest PARTITION OF low DEFAULT",
+        "CREATE TABLE high PARTITION OF t DEFAULT",
+        "INSERT INTO t VALUES (1, 0), (11, 0)",
+    )
+    assert merge(db, {"id": [1, 11, 12], "n": [5] * 3, "gone": [True, False, False]}, delete_if="gone") == (1, 1, 1)
+    assert db.run("SELECT * FROM t ORDER BY id") == [(11, 5), (12, 5)]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("definition", "message"),
+    [
+        ("CREATE TABLE t (LIKE base INCLUDING ALL); CREATE TABLE history () INHERITS (t)", "history, which inherits"),
+        ("CREATE TABLE t (LIKE base INCLUDING ALL); CREATE TABLE old (UNIQUE (id, n)) INHERITS (t)", "old, which"),
+        ("CREATE TABLE t (LIKE base INCLUDING ALL); CREATE FOREIGN TABLE far () INHERITS (t) SERVER s", "far, which"),
+        ("CREATE FOREIGN TABLE t (id int) SERVER s", "t is a view, a foreign table"),
+        ("CREATE VIEW t AS SELECT * FROM base", "t is a view"),
+        ("CREATE MATERIALIZED VIEW t AS SELECT * FROM base; CREATE UNIQUE INDEX ON t (id)", "t is a view"),
+        ("CREATE TABLE t (LIKE base INCLUDING ALL); ALTER TABLE t ENABLE ROW LEVEL SECURITY", "t has row-level"),
+        (
+            "CREATE TABLE t (LIKE base INCLUDING ALL); CREATE RULE keep AS ON DELETE TO t DO INSTEAD NOTHING",
+            "rule keep",
+        ),
+    ],
+    ids=["history", "wider-index", "foreign-child", "foreign", "view", "materialized", "policies", "rule"],
+)
+@pytest.mark.ci_cases("*history*", "*policies*")
+def test_table_with_rows_that_a_merge_cannot_match_is_refused_before_the_job(
+    db: Db, definition: str, message: str
+) -> None:
+    role = db.url.rpartition("/")[2]
+    db.run("CREATE FOREIGN DATA WRAPPER w", "CREATE SERVER s FOREIGN DATA WRAPPER w")
+    db.run(
+        "CREATE TABLE base (id int PRIMARY KEY, n int)", definition, f"CREATE USER {role}", f"GRANT ALL ON t TO {role}"
+    )
+    with pytest.raises(SpecError, match=message):
+        merge(Db(db.url.replace("postgres@", f"{role}@")), {"id": [1], "gone": [True]}, delete_if="gone")
+    assert "_jobrunner_jobs" not in db.tables()
+
+
+@only_postgresql
+def test_trigger_keeps_the_history_that_a_rule_cannot(db: Db) -> None:
+    db.run("CREATE TABLE t (id int PRIMARY KEY, n int)", "CREATE TABLE history (LIKE t)", "INSERT INTO t VALUES (1, 5)")
     db.run("CREATE RULE audit AS ON UPDATE TO t DO ALSO INSERT INTO history VALUES (old.*)")
     with pytest.raises(SpecError, match="the rule audit"):
         merge(db, {"id": [1], "n": [6]})
@@ -276,7 +349,7 @@ def test_tables_that_inherit_stay_and_rules_are_refused(db: Db) -> None:
     db.run("DROP RULE audit ON t", f"CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS '{body}'")
     db.run("CREATE TRIGGER audit AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION audit()")
     assert merge(db, {"id": [1], "n": [6]}) == (0, 1, 0)
-    assert db.run("SELECT n FROM t WHERE id = 1 ORDER BY n") == [(0,), (5,), (6,)]
+    assert db.run("SELECT t.n, history.n FROM t, history") == [(6, 5)]
 
 
 @only_postgresql
