@@ -27,6 +27,7 @@ from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.compression import decompressed_blocks
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
+from jobrunner.data.storage.object_store import find_files, retry_call
 from jobrunner.data.storage.options import current_storage
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.data.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
@@ -543,11 +544,11 @@ def _names_in(path: str) -> list[str]:
     if is_local(path):
         return sorted(os.listdir(path))
     filesystem, root = open_filesystem(path)
-    entries = filesystem.ls(root, detail=True)
+    entries = retry_call(filesystem, root, lambda: filesystem.ls(root, detail=True))
 
     # Some stores keep the empty directories of an output that was replaced.
     def has_files(directory: str) -> bool:
-        return any(entry["type"] != "directory" for entry in filesystem.find(directory, detail=True).values())
+        return bool(retry_call(filesystem, directory, lambda: find_files(filesystem, directory)))
 
     names = (entry["name"] for entry in entries if entry["type"] != "directory" or has_files(entry["name"]))
     # Skip the store's marker object for the directory itself.

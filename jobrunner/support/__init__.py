@@ -9,6 +9,7 @@
     errors, ids          the exceptions; the ids of jobs, tasks and attempts
     expression_advice    what to write for a method that expressions lack
     extras, failpoints   optional dependencies; the places where a test can stop a process
+    proxies              the proxy variables, for requests to servers outside the cluster
     window_hook          how datasets give the reducers their method `over`
 
 May use: no other package of jobrunner.

@@ -14,17 +14,20 @@ import contextlib
 import errno
 import posixpath
 import uuid
+from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
 from jobrunner.data.storage.filesystem import open_filesystem
-from jobrunner.data.storage.object_store import os_errors, to_os_error
+from jobrunner.data.storage.object_store import os_errors, retry_call, to_os_error
 from jobrunner.data.storage.urls import scheme_of
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
+
+T = TypeVar("T")
 
 # Stores with atomic directory rename. Never add a store where fsspec copies and deletes (S3, adlfs): no probe can prove
 # that a rename is atomic.
@@ -85,10 +88,14 @@ class FsspecTree:
         self._filesystem = filesystem
         self._is_web = scheme == "webhdfs"
 
+    def _send(self, path: str, request: Callable[[], T]) -> T:
+        """Call the library under the retry policy. Even a rename may be repeated, since its effect is verified."""
+        with os_errors(path):
+            return retry_call(self._filesystem, path, request)
+
     def info(self, path: str) -> FileStatus | None:
         try:
-            with os_errors(path):
-                info = self._filesystem.info(path)
+            info = self._send(path, lambda: self._filesystem.info(path))
         except FileNotFoundError:
             return None
         return FileStatus(int(info.get("size") or 0), info.get("type") == "directory")
@@ -99,41 +106,37 @@ class FsspecTree:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
         if not entry.is_directory:
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", path)
-        with os_errors(path):
-            return sorted(posixpath.basename(name.rstrip("/")) for name in self._filesystem.ls(path, detail=False))
+        names = self._send(path, lambda: self._filesystem.ls(path, detail=False))
+        return sorted(posixpath.basename(name.rstrip("/")) for name in names)
 
     def read(self, path: str) -> bytes:
-        with os_errors(path), self._filesystem.open(path, "rb") as file:
-            return bytes(file.read())
+        return bytes(self._send(path, lambda: self._filesystem.cat_file(path)))
 
     def write(self, path: str) -> Any:
         with os_errors(path):
             return self._filesystem.open(path, "wb")
 
     def make(self, path: str) -> None:
-        with os_errors(path):
-            self._filesystem.makedirs(path, exist_ok=True)
+        self._send(path, lambda: self._filesystem.makedirs(path, exist_ok=True))
 
     def rename(self, source: str, target: str) -> None:
-        with os_errors(target):
-            if self._is_web:
-                arguments = {"destination": target, "renameoptions": "NONE"}
-                call_webhdfs(self._filesystem, "RENAME", source, method="put", **arguments)
-            else:
-                self._filesystem.mv(source, target)
+        if self._is_web:
+            arguments = {"destination": target, "renameoptions": "NONE"}
+            self._send(target, lambda: call_webhdfs(self._filesystem, "RENAME", source, method="put", **arguments))
+        else:
+            self._send(target, lambda: self._filesystem.mv(source, target))
 
     def delete(self, path: str) -> None:
         if self.info(path) is None:
             return
-        with os_errors(path), contextlib.suppress(FileNotFoundError):
-            self._filesystem.rm(path, recursive=True)
+        with contextlib.suppress(FileNotFoundError):
+            self._send(path, lambda: self._filesystem.rm(path, recursive=True))
 
     def delete_empty(self, path: str) -> None:
-        with os_errors(path):
-            if self._is_web:
-                call_webhdfs(self._filesystem, "DELETE", path, method="delete", recursive="false")
-            else:
-                self._filesystem.rmdir(path)
+        if self._is_web:
+            self._send(path, lambda: call_webhdfs(self._filesystem, "DELETE", path, method="delete", recursive="false"))
+        else:
+            self._send(path, lambda: self._filesystem.rmdir(path))
 
 
 def open_tree(url: str) -> tuple[FileTree, str]:

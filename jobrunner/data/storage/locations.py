@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.hdfs import call_webhdfs
 from jobrunner.data.storage.mounts import LOCAL_DISKS, Mount, lookup_by_mount, read_mounts
+from jobrunner.data.storage.object_store import retry_call
 from jobrunner.data.storage.urls import is_local, scheme_of, server_of, shown_url
 from jobrunner.support.spec.plan_values import DataHost, Extent, InputFile, PlannedInput, is_external
 
@@ -110,7 +111,7 @@ def _open_webhdfs(root: str) -> AbstractFileSystem:
 def _block_extents(filesystem: AbstractFileSystem, path: str) -> list[Extent]:
     """Return a file's blocks using GET_BLOCK_LOCATIONS, since older NameNodes lack GETFILEBLOCKLOCATIONS."""
     extents = []
-    response = call_webhdfs(filesystem, "GET_BLOCK_LOCATIONS", path).json()
+    response = retry_call(filesystem, path, lambda: call_webhdfs(filesystem, "GET_BLOCK_LOCATIONS", path)).json()
     for block in response["LocatedBlocks"]["locatedBlocks"]:
         hosts = tuple(DataHost(node["hostName"], node["ipAddr"]) for node in block["locations"])
         start = block["startOffset"]

@@ -25,6 +25,7 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import JobrunnerError, NotLeader, SpecError, UnknownJob
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
+from jobrunner.support.proxies import use_proxy_variables
 from jobrunner.support.settings.structs import SinkSection
 
 logger = logging.getLogger(__name__)
@@ -77,6 +78,7 @@ class NotificationSender:
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=_POST_TIMEOUT_S),
             headers={"User-Agent": f"jobrunner/{jobrunner.__version__}"},
+            middlewares=[use_proxy_variables],
         ) as session:
             try:
                 while self._is_leader():

@@ -21,6 +21,7 @@ Stored = tuple[bytes, int, dict[str, str]]
 class Handler(BaseHTTPRequestHandler):
     objects: ClassVar[dict[str, Stored]] = {}
     sessions: ClassVar[dict[str, tuple[str, dict[str, str], bytes]]] = {}
+    finished: ClassVar[dict[str, Any]] = {}  # The last response of each session, which is given again on request.
     numbers = itertools.count(1_700_000_000)
     lock = threading.Lock()
     protocol_version = "HTTP/1.1"
@@ -127,12 +128,16 @@ class Handler(BaseHTTPRequestHandler):
 
     def _put(self) -> Any:
         name, metadata, data = self.sessions[self.query["upload_id"]]
-        data += self.body
+        # A repeated request sends bytes that are already stored, which the service ignores.
+        start = re.match(r"bytes (\d+)-", self.headers["Content-Range"])
+        data += self.body[len(data) - int(start[1]) :] if start else b""
         self.sessions[self.query["upload_id"]] = (name, metadata, data)
         total = self.headers["Content-Range"].rpartition("/")[2]
         if total == "*" or len(data) < int(total):
             return 308, {"Range": f"bytes=0-{len(data) - 1}"}, b""
-        return self._store(name, data, metadata)
+        if self.query["upload_id"] not in self.finished:
+            self.finished[self.query["upload_id"]] = self._store(name, data, metadata)
+        return self.finished[self.query["upload_id"]]
 
     def _move(self) -> Any:
         source, target = self._key(), self.parts[-1]
@@ -160,7 +165,7 @@ class Handler(BaseHTTPRequestHandler):
 @contextmanager
 def gcs_endpoint() -> Iterator[str]:
     """Start a fake server and yield its address."""
-    handler = type("OneServer", (Handler,), {"objects": {}, "sessions": {}})
+    handler = type("OneServer", (Handler,), {"objects": {}, "sessions": {}, "finished": {}})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -140,7 +141,9 @@ class Handler(BaseHTTPRequestHandler):
             )
             return
 
-        request = Request(self.command, self.path, self.headers.items(), self.body)
+        # A client that knows of the proxy names the whole URL.
+        path = re.sub(r"^http://[^/]*", "", self.path)
+        request = Request(self.command, path, self.headers.items(), self.body)
         fault = self.proxy.fault_for(self)
         if fault is not None:
             self._inject(fault, request)
@@ -189,7 +192,7 @@ class Handler(BaseHTTPRequestHandler):
         if not is_head:
             self.wfile.write(data[: len(data) // 2] if is_cut else data)
 
-    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _pass_on
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = do_CONNECT = _pass_on
 
 
 @contextmanager

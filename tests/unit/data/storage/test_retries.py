@@ -62,6 +62,14 @@ def test_retry_after_is_obeyed(clock: Clock, header: str, seconds: int) -> None:
     assert seconds < clock.pauses[0] < seconds + 0.1
 
 
+def test_untrusted_certificate_is_not_retried(clock: Clock) -> None:
+    requests = pytest.importorskip("requests")
+    error = requests.exceptions.SSLError("[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed")
+    with pytest.raises(requests.exceptions.SSLError):
+        send(URL, clock.failing(error))
+    assert clock.pauses == []
+
+
 @pytest.mark.parametrize(
     ("error", "low_s", "high_s"), [(BUSY, 170, 180), (ConnectionResetError(), 1, 6), (PermissionError(), 0, 0)]
 )

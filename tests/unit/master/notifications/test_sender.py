@@ -104,6 +104,29 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "_RECORD_RETRY_S", 0.001)
 
 
+def test_notification_passes_the_proxy_with_its_own_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the proxy can deliver it: the sink's own server has no such path."""
+    (tmp_path / "token").write_text("abc")
+    (tmp_path / "netrc").write_text("default login ada password hunter2\n")
+    monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+
+    async def scene() -> None:
+        world = World()
+        async with TestServer(web.Application()) as server:
+            url = str(server.make_url("/lineage"))
+            sink = SinkSection(kind="openlineage", url=url, secret_file=str(tmp_path / "token"))
+            async with sending(world, lineage=sink) as receiver:
+                monkeypatch.setenv("http_proxy", receiver.removesuffix("/jobs"))
+                world.outbox.add(JOB, "failed", 2_800)
+                await world.until(lambda: bool(world.problems))
+        assert world.problems == [""]
+        assert [headers["authorization"] for headers, _ in world.got] == ["Bearer abc"]
+
+    asyncio.run(scene())
+
+
 def test_webhook_is_signed_and_includes_failure_reason(tmp_path: Path) -> None:
     async def scene() -> None:
         secret, world = tmp_path / "secret", World()
