@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.stores.amazon import like_amazon
+from tests.support.stores.azure import like_azure
 from tests.support.stores.servers import StoreServer, azurite, fake_gcs, moto, seaweed
 
 
@@ -37,6 +38,13 @@ def fake_gcs_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreS
 @pytest.fixture(scope="session")
 def azurite_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
     with azurite(tmp_path_factory.mktemp("azurite") / "server") as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def azure_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
+    """Another Azurite, under the rules of Azure's reference."""
+    with azurite(tmp_path_factory.mktemp("azure") / "server") as plain, like_azure(plain) as server:
         yield server
 
 

@@ -16,6 +16,7 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.data.storage import retries
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.support.backoff import Backoff
+from tests.support.stores.azure import new_azure_clients
 from tests.support.stores.gcs_server import gcs_endpoint
 from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.proxy import CUT, DROPPED, Fault, Handler, Matches, Proxy, proxy_before
@@ -91,13 +92,14 @@ def site(
         for name, value in variables.items():
             monkeypatch.setenv(name, value.replace(endpoint, address))
 
+        if scheme == "abfs":
+            stack.enter_context(new_azure_clients())
+
         url = f"{scheme}://test/{uuid.uuid4().hex}" if variables else address.replace("http", scheme)
         if scheme == "http":
             (tmp_path / "in").mkdir()
             (tmp_path / "in/a.csv").write_bytes(CSV)
         else:
-            # fsspec would return a file system that was made for another test's address.
-            type(open_filesystem(url)[0]).clear_instance_cache()
             filesystem, path = open_filesystem(f"{url}/in/a.csv")
             filesystem.pipe_file(path, CSV)
         yield Site(url, proxy, CUTS[scheme])

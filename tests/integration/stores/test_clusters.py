@@ -32,14 +32,14 @@ def store_at(endpoint: str, kind: type[S3Store] = S3Store) -> ObjectStore:
 
 
 @pytest.fixture
-def store(seaweed_server: StoreServer) -> ObjectStore:
-    return store_at(seaweed_server.endpoint)
+def store(amazon_server: StoreServer) -> ObjectStore:
+    return store_at(amazon_server.endpoint)
 
 
 @pytest.fixture
-def slow(seaweed_server: StoreServer) -> Iterator[tuple[ObjectStore, Proxy]]:
+def slow(amazon_server: StoreServer) -> Iterator[tuple[ObjectStore, Proxy]]:
     """The same server behind a proxy."""
-    with proxy_before(seaweed_server.endpoint) as (endpoint, proxy):
+    with proxy_before(amazon_server.endpoint) as (endpoint, proxy):
         yield store_at(endpoint), proxy
 
 
@@ -71,9 +71,9 @@ def completes(path: str) -> Matches:
     )
 
 
-def test_exactly_one_of_two_concurrent_clusters_publishes(store: ObjectStore, seaweed_server: StoreServer) -> None:
+def test_exactly_one_of_two_concurrent_clusters_publishes(seaweed_server: StoreServer) -> None:
     """SeaweedFS 4.48 returns 200 for both of two concurrent conditional completions, so both jobs could commit."""
-    other = store_at(seaweed_server.endpoint)
+    store, other = store_at(seaweed_server.endpoint), store_at(seaweed_server.endpoint)
     for number in range(ROUNDS):
         path = f"test/at-once/{number}/out"
         commits = [make_commit(each, 1 + n, path=path, mode="error") for n, each in enumerate((store, other))]
@@ -149,10 +149,10 @@ def test_publisher_of_superseded_job_deletes_nothing(store: ObjectStore, slow: t
 
 
 def test_unfinished_publication_of_lost_cluster_must_be_recovered_first(
-    store: ObjectStore, slow: tuple[ObjectStore, Proxy], seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStore, slow: tuple[ObjectStore, Proxy], amazon_server: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A dead publisher is indistinguishable from a slow one, so the error explains how to recover."""
-    for variable, value in seaweed_server.env.items():
+    for variable, value in amazon_server.env.items():
         monkeypatch.setenv(variable, value)
     path = "test/lost/out"
     lost = make_commit(slow[0], 1, path=path, mode="error")
@@ -209,7 +209,7 @@ def test_probe_races_two_publishers_for_lock(slow: tuple[ObjectStore, Proxy]) ->
         assert store.list_files(f"test/race/{number}") == [] and store.uploads(f"test/race/{number}") == []
 
 
-def test_probe_detects_store_that_grants_lock_twice(seaweed_server: StoreServer) -> None:
+def test_probe_detects_store_that_grants_lock_twice(amazon_server: StoreServer) -> None:
     """Whether both completions then succeed depends on timing, so the probe must rely on the lock alone."""
 
     class ChecksFirst(S3Store):
@@ -222,7 +222,7 @@ def test_probe_detects_store_that_grants_lock_twice(seaweed_server: StoreServer)
             return is_absent
 
     both_checked = threading.Barrier(2, timeout=60)
-    store = store_at(seaweed_server.endpoint, ChecksFirst)
+    store = store_at(amazon_server.endpoint, ChecksFirst)
     for number in range(ROUNDS):
         found = probe(store, f"test/hasty/{number}/probe")
         assert (found.create, found.swap) == (False, False)

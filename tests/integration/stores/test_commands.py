@@ -51,15 +51,15 @@ class Shell:
 
 
 @pytest.fixture
-def store(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
-    for variable, value in seaweed_server.env.items():
+def store(amazon_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
+    for variable, value in amazon_server.env.items():
         monkeypatch.setenv(variable, value)
     return open_store("s3://test/x")[0]
 
 
 @pytest.fixture
-def shell(seaweed_server: StoreServer, tmp_path: Path) -> Shell:
-    return Shell(seaweed_server, tmp_path)
+def shell(amazon_server: StoreServer, tmp_path: Path) -> Shell:
+    return Shell(amazon_server, tmp_path)
 
 
 def stop_at(point: str, commit: ObjectStoreCommitter) -> None:

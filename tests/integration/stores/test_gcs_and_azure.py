@@ -3,6 +3,8 @@
     gcs        a fake of the real API that supports moves: parts get their final names, and outputs can be replaced
     fake-gcs   fake-gcs-server, which cannot move: files stay where they were written, and the manifest lists them
     azurite    likewise, through adlfs
+    throttled  gcs, with one write a second to each name
+    azure      azurite, under the rules of Azure's reference
 
 Each store gets its own cluster, whose workers connect to it as they would to the real service.
 """
@@ -22,6 +24,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_faults import process_state, worker_of
 from tests.support.clusters.store_torture import KILLED, Poller, StoreTestbed, testbed_on
+from tests.support.stores.azure import new_azure_clients
 from tests.support.stores.gcs_server import gcs_endpoint
 
 # One job crashes at each kind of step, and its publisher three times (the task limit). Other cases are optional.
@@ -32,17 +35,25 @@ STRUCK = [
 ]  # fmt: skip
 
 
-@pytest.fixture(scope="module", params=["gcs", "fake-gcs", "azurite"])
+SERVERS = {
+    "fake-gcs": ("fake_gcs_server", "gs"),
+    "azurite": ("azurite_server", "abfs"),
+    "azure": ("azure_server", "abfs"),
+}
+VARIANTS = [pytest.param(name, marks=pytest.mark.extended) for name in ("throttled", "azure")]
+
+
+@pytest.fixture(scope="module", params=["gcs", "fake-gcs", "azurite", *VARIANTS])
 def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTestbed]:
     root = tmp_path_factory.mktemp(request.param)
-    if request.param == "gcs":
-        with gcs_endpoint() as endpoint:
+    if request.param not in SERVERS:
+        with gcs_endpoint(throttles=request.param == "throttled") as endpoint:
             with testbed_on({"STORAGE_EMULATOR_HOST": endpoint, "FSSPEC_GS_TOKEN": "anon"}, root, "gs") as made:
                 made.replaces = True
                 yield made
         return
-    name, scheme = ("azurite_server", "abfs") if request.param == "azurite" else ("fake_gcs_server", "gs")
-    with testbed_on(request.getfixturevalue(name).env, root, scheme) as made:
+    name, scheme = SERVERS[request.param]
+    with new_azure_clients(), testbed_on(request.getfixturevalue(name).env, root, scheme) as made:
         yield made
 
 

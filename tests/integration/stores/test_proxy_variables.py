@@ -1,4 +1,4 @@
-"""http_proxy, https_proxy and no_proxy. The proxy leads to another server than the URL does, so data shows its route."""
+"""http_proxy, https_proxy and no_proxy. The proxy leads to a different server, so the data shows its route."""
 
 import base64
 import os

@@ -15,12 +15,16 @@ from jobrunner.data.storage.object_store import GenericStore, ManifestStore, Obj
 from jobrunner.support.errors import SpecError, StagingGone
 from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.commit_fixtures import prepare, run_job
+from tests.support.stores.azure import new_azure_clients
 from tests.support.stores.fakes import FakeStore
 from tests.support.stores.gcs_server import gcs_store
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.servers import StoreServer
 
-NAMES = ["fake multipart", "fake move", "fake manifest", "seaweed", "moto", "gcs", "azurite", "memory", "kept"]
+NAMES = [
+    "fake multipart", "fake move", "fake manifest", "seaweed", "amazon", "moto", "gcs", "azurite", "memory", "kept",
+    pytest.param("azure", marks=pytest.mark.extended),
+]  # fmt: skip
 
 
 @pytest.fixture(params=NAMES)
@@ -29,8 +33,8 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
     monkeypatch.setattr("jobrunner.data.storage.retries.TRIES_MAX", 2)
     if name.startswith("fake"):
         yield FakeStore(name.split()[1])
-    elif name in ("seaweed", "moto", "kept"):
-        server: StoreServer = request.getfixturevalue("moto_server" if name == "moto" else "seaweed_server")
+    elif name in ("seaweed", "amazon", "moto", "kept"):
+        server: StoreServer = request.getfixturevalue("amazon_server" if name == "kept" else f"{name}_server")
         for variable, value in server.env.items():
             monkeypatch.setenv(variable, value)
         found = open_store("s3://test/x")[0]
@@ -38,10 +42,11 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
     elif name == "gcs":
         with gcs_store() as found:
             yield found
-    elif name == "azurite":
-        for variable, value in request.getfixturevalue("azurite_server").env.items():
+    elif name in ("azurite", "azure"):
+        for variable, value in request.getfixturevalue(f"{name}_server").env.items():
             monkeypatch.setenv(variable, value)
-        yield open_store("abfs://test/x")[0]
+        with new_azure_clients():
+            yield open_store("abfs://test/x")[0]
     else:
         import fsspec
 
@@ -122,6 +127,9 @@ def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str, consum
     store.put(target, b"foreign")
     assert not store.release(staged, if_absent=True) and store.read(target)[0] == b"foreign"
     store.delete(target)
+    # On Amazon S3, the delete has outranked that upload.
+    store.withdraw(staged)
+    staged = store.fill(target, store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"}), b"content")
     assert store.release(staged, if_absent=True) and store.read(target)[0] == b"content"
 
     again = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
@@ -147,7 +155,7 @@ def test_probe_detects_capabilities_and_cleans_up(store: ObjectStore, path: str)
     assert store.list_files(path) == []
 
 
-@pytest.mark.ci_cases("fake*", "seaweed", "gcs", "azurite", "memory")
+@pytest.mark.ci_cases("fake*", "amazon", "gcs", "azurite", "memory")
 def test_successive_jobs_commit_to_same_output(store: ObjectStore, path: str) -> None:
     """Runs two full commits on each store and checks that no staging files remain."""
     can_swap = not isinstance(store, GenericStore) or store.kind == "move"

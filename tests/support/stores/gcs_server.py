@@ -1,12 +1,19 @@
 """An in-memory Google Cloud Storage server for gcsfs: generations, preconditions, resumable uploads and moveTo.
 
-It follows the documented JSON API. The real server is not available, and fake-gcs-server lacks moveTo.
+It follows the documented JSON API. The real server is not available, and fake-gcs-server lacks moveTo. jobrunner sends
+one condition, ifGenerationMatch, with uploads, deletes and moves. These pages of the documentation give the rules:
+
+    Request preconditions      a mismatch gets 412, and generation 0 matches only a missing object
+    Objects: move              a move is atomic, keeps the metadata, and applies the condition to its destination
+    Perform resumable uploads  bytes that are sent again are ignored
+    Quotas & limits            more than one write a second to one name may be throttled; here, only with `throttles`
 """
 
 import itertools
 import json
 import re
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -22,6 +29,8 @@ class Handler(BaseHTTPRequestHandler):
     objects: ClassVar[dict[str, Stored]] = {}
     sessions: ClassVar[dict[str, tuple[str, dict[str, str], bytes]]] = {}
     finished: ClassVar[dict[str, Any]] = {}  # The last response of each session, which is given again on request.
+    written_at: ClassVar[dict[str, float]] = {}
+    throttles = False
     numbers = itertools.count(1_700_000_000)
     lock = threading.Lock()
     protocol_version = "HTTP/1.1"
@@ -75,6 +84,9 @@ class Handler(BaseHTTPRequestHandler):
     def _store(self, key: str, data: bytes, metadata: dict[str, str]) -> Any:
         if self._refused(key):
             return 412, {}, {"error": {"code": 412, "message": "conditionNotMet"}}
+        if self.throttles and key in self.written_at and time.monotonic() - self.written_at[key] < 1:
+            return 429, {}, {"error": {"code": 429, "message": "rateLimitExceeded"}}
+        self.written_at[key] = time.monotonic()
         self.objects[key] = (data, next(self.numbers), metadata)
         return 200, {}, self._meta(key)
 
@@ -135,19 +147,20 @@ class Handler(BaseHTTPRequestHandler):
         total = self.headers["Content-Range"].rpartition("/")[2]
         if total == "*" or len(data) < int(total):
             return 308, {"Range": f"bytes=0-{len(data) - 1}"}, b""
-        if self.query["upload_id"] not in self.finished:
-            self.finished[self.query["upload_id"]] = self._store(name, data, metadata)
-        return self.finished[self.query["upload_id"]]
+        response = self.finished.get(self.query["upload_id"]) or self._store(name, data, metadata)
+        if response[0] == 200:
+            self.finished[self.query["upload_id"]] = response
+        return response
 
     def _move(self) -> Any:
         source, target = self._key(), self.parts[-1]
         if source not in self.objects:
             return 404, {}, {"error": {"code": 404, "message": "No such object"}}
-        if self._refused(target):
-            return 412, {}, {"error": {"code": 412, "message": "conditionNotMet"}}
-        data, _, metadata = self.objects.pop(source)
-        self.objects[target] = (data, next(self.numbers), metadata)
-        return 200, {}, self._meta(target)
+        data, _, metadata = self.objects[source]
+        response = self._store(target, data, metadata)
+        if response[0] == 200:
+            del self.objects[source]
+        return response
 
     def _delete(self) -> Any:
         if "upload_id" in self.query:
@@ -163,9 +176,10 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def gcs_endpoint() -> Iterator[str]:
+def gcs_endpoint(*, throttles: bool = False) -> Iterator[str]:
     """Start a fake server and yield its address."""
-    handler = type("OneServer", (Handler,), {"objects": {}, "sessions": {}, "finished": {}})
+    state = {"objects": {}, "sessions": {}, "finished": {}, "written_at": {}, "throttles": throttles}
+    handler = type("OneServer", (Handler,), state)
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()

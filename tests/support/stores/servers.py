@@ -42,6 +42,11 @@ class StoreServer:
     env: dict[str, str]
     log: Path
 
+    def at(self, endpoint: str) -> "StoreServer":
+        """Return the same server as seen through a proxy."""
+        env = {name: value.replace(self.endpoint, endpoint) for name, value in self.env.items()}
+        return StoreServer(endpoint, env, self.log)
+
 
 @contextmanager
 def seaweed(directory: Path) -> Iterator[StoreServer]:
