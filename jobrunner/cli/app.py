@@ -29,7 +29,7 @@ _HELP = (
     "  jobrunner replay ATTEMPT --pdb                         debug a failed attempt locally"
 )
 _EPILOG = """Exit status: 0 success; 1 job failed; 2 invalid arguments or job; 3 cluster unreachable or timed out;
-4 job killed; 5 corrupt data; 6 a master's disk failed or is full; 7 log written by a newer version;
+4 job killed; 5 corrupt data; 6 a master's disk failed or is full; 7 data written by another release;
 130 interrupted."""
 
 

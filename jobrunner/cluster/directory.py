@@ -34,8 +34,9 @@ from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.rpc.token_guard import read_token_file
 from jobrunner.protocol.values import ReservedSlot
 from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.format_versions import refuse_newer_format
 from jobrunner.support.ids import MemberId
-from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.cluster_file import NONE_NAMED, NamedSettings, dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import FileSystem, RealFileSystem, write_atomically
@@ -54,7 +55,7 @@ _LOCK_POLL_S = 0.02
 _KEPT_ON_DISK = ("lost+found", "master-")  # Prefixes of the names on a master's own disk that are not its files.
 
 
-class Daemon(msgspec.Struct):
+class Daemon(msgspec.Struct, forbid_unknown_fields=True):
     """A master's or worker's entry in cluster.json, including its most recently started process."""
 
     id: int
@@ -87,7 +88,7 @@ class Daemon(msgspec.Struct):
         return bool(self.pid) and process_alive(self.pid) and process_start_time(self.pid) == self.started
 
 
-class RayClusterRef(msgspec.Struct):
+class RayClusterRef(msgspec.Struct, forbid_unknown_fields=True):
     """The Ray cluster that runs the daemons."""
 
     address: str  # host:port of Ray's GCS.
@@ -96,7 +97,7 @@ class RayClusterRef(msgspec.Struct):
     head_started: int = 0  # The head's start time in clock ticks since boot.
 
 
-class ClusterFile(msgspec.Struct, omit_defaults=True):
+class ClusterFile(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The content of cluster.json."""
 
     cluster_id: str
@@ -152,6 +153,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         except PermissionError as error:
             raise SpecError(f"{path}: {error.strerror}: {error.filename}") from None
         except msgspec.MsgspecError as error:
+            refuse_newer_format(error, str(path / CLUSTER_FILE))
             raise SpecError(f"{path / CLUSTER_FILE} is damaged: {error}") from None
         return cls(path, file, token, tuple(seeds))
 
@@ -369,13 +371,15 @@ def create_cluster_dir(
     workers: int,
     slots: int,
     addresses: Sequence[str] = (),
+    named: NamedSettings = NONE_NAMED,
     initialize: Callable[[ClusterDir], None] = lambda directory: None,
 ) -> ClusterDir:
     """Create a new cluster's files in `path`, without starting anything. Raises SpecError.
 
     `path` may already contain the cluster's certificates. `addresses` is each master's host:port, by default free ports
     on `cluster.host`. `initialize` is called before cluster.json is written, so no cluster exists if it fails.
-    `slots` overrides `worker.slots`; if it is 0, each worker decides at startup.
+    `slots` overrides `worker.slots`; if it is 0, each worker decides at startup. The `named` settings are stored even
+    if they have their defaults.
     """
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
     claim_directory(path, settings)
@@ -402,7 +406,7 @@ def create_cluster_dir(
     if slots and settings.worker.slots:
         worker = msgspec.structs.replace(settings.worker, slots=slots)
         settings = msgspec.structs.replace(settings, worker=worker)
-    write_private(path / SETTINGS_FILE, dump_toml(settings).encode())
+    write_private(path / SETTINGS_FILE, dump_toml(settings, named).encode())
     initialize(directory)
     directory.write()
     return directory

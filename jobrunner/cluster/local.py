@@ -39,6 +39,7 @@ from jobrunner.support.errors import (
     SpecError,
     StorageFailed,
 )
+from jobrunner.support.settings.cluster_file import NONE_NAMED, NamedSettings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.hash_seed import environment_with_hash_seed
 from jobrunner.support.system.portability import process_start_time
@@ -47,12 +48,14 @@ _POLL_S = 0.05
 _STOP_GRACE_S = 10.0  # Grace period between SIGTERM and SIGKILL.
 
 
-def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int | None) -> ClusterDir:
+def cluster_up(
+    directory: Path, settings: Settings, *, workers: int, slots: int | None, named: NamedSettings = NONE_NAMED
+) -> ClusterDir:
     """Start a cluster, or its missing daemons, and return once it accepts jobs.
 
     An existing cluster keeps its masters, settings and slots, but gains workers if `workers` is larger. Raises
     SpecError (bad directory, port or consensus settings) or ClusterUnavailable (no leader in time) with the reason from
-    the logs, after stopping the daemons that this call started. If the cluster accepts jobs although some daemons fail
+    the logs, after stopping the daemons that this call started. If there is a leader although some daemons fail
     to start, the others keep running and the error notes this.
     """
     # A worker that imports the user's script must not start another cluster.
@@ -68,7 +71,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
             RunDirectory(directory).mark_kept()
             _add_workers(cluster, workers)
         else:
-            cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
+            cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0, named=named)
 
         # Move into place any master directories that an interrupted recovery has left.
         cluster.install_staged()
@@ -91,8 +94,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         for other in others:
             first.add_note(str(other))
         first.add_note(
-            "the other daemons are running, and the cluster accepts jobs; to start what is missing: "
-            f"jobrunner cluster up --dir {directory}"
+            f"the other daemons keep running; to start what is missing: jobrunner cluster up --dir {directory}"
         )
         raise first
     return cluster
@@ -218,7 +220,7 @@ def _has_newly_dead_daemon(cluster: ClusterDir) -> bool:
 def wait_until_ready(cluster: ClusterDir) -> list[JobrunnerError]:
     """Wait until there is a leader and all daemons have joined.
 
-    Return an error for each daemon that exited or did not join in time while the cluster still accepts jobs. Raise if
+    Return an error for each daemon that exited or did not join in time although there is a leader. Raise if
     no leader is elected in time, or if too many masters have exited.
     """
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000

@@ -19,6 +19,7 @@ from jobrunner.protocol.run_report import Commit, RunReport, make_report
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.format_versions import FirstFormat, refuse_newer_format
 from jobrunner.support.ids import JobId, parse_job_id
 from jobrunner.support.spec import plan_values
 from jobrunner.support.spec.column_types import (
@@ -41,7 +42,7 @@ class InputEntry(msgspec.Struct, frozen=True):
     etag: str = ""
 
 
-class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """COMMIT.json: the files that make up the output, by partition."""
 
     job: JobId
@@ -57,6 +58,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     earlier_code: list[plan_values.EarlierCode] = []
     key: JobKey | None = None
     new_files: plan_values.NewFiles | None = None  # The input that an incremental job records as loaded.
+    format_version: FirstFormat = 1
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,6 +112,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     limit: int = 0  # If not 0, the job read only this many records of each input.
     earlier_code: list[plan_values.EarlierCode] = []  # Tasks that may reuse earlier results despite changed code.
     key: JobKey | None = None  # Set if the job had a `job_id`.
+    format_version: FirstFormat = 1
 
     @property
     def outputs(self) -> list[str]:
@@ -255,11 +258,12 @@ def encode_record(record: CommitRecord) -> bytes:
 
 
 def decode_record(data: bytes, *, where: str) -> CommitRecord:
-    """Decode COMMIT.json. Raises CorruptData, mentioning `where`, if it is invalid."""
+    """Decode COMMIT.json. Raises LogTooNew, or CorruptData if it is invalid. Both mention `where`."""
     try:
         record = _record_decoder.decode(data)
         parse_job_id(record.job)
     except (msgspec.MsgspecError, ValueError) as error:
+        refuse_newer_format(error, where)
         raise CorruptData(f"{where} is damaged: {error}", url=where) from error
     check_files(record.winners, where=where)
     return record
@@ -321,11 +325,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, *, where: str) -> Manifest:
-    """Decode _SUCCESS. Raises CorruptData, mentioning `where`, if it is not a jobrunner manifest."""
+    """Decode _SUCCESS. Raises LogTooNew, or CorruptData if it is not a jobrunner manifest. Both mention `where`."""
     try:
         manifest = _manifest_decoder.decode(data)
         parse_job_id(manifest.job)
     except (msgspec.MsgspecError, ValueError) as error:
+        refuse_newer_format(error, where)
         raise CorruptData(f"{where} is not a jobrunner manifest: {error}", url=where) from error
     check_paths(manifest, where=where)
     return manifest

@@ -62,7 +62,7 @@ class Slice(Value, frozen=True, array_like=True):
     pieces: int = 1
 
 
-class PartitionSizes(msgspec.Struct):
+class PartitionSizes(msgspec.Struct, forbid_unknown_fields=True):
     """Sizes of partitions and keys, summed over the map tasks of a stage. Each task counts once.
 
     Maps report only their largest partitions and keys, so the sums are lower bounds.

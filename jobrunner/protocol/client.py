@@ -121,7 +121,7 @@ class WorkRetention(StrEnum):
     CHECKPOINT = "checkpoint"  # On workers, and copied to shared storage before a task is reported as finished.
 
 
-class SubmitJob(Message, frozen=True):
+class SubmitJob(Message, frozen=True, omit_defaults=True):
     """Submit a job whose blobs are already stored. Idempotent."""
 
     job: JobId
@@ -162,7 +162,7 @@ class SubmitJob(Message, frozen=True):
     is_incremental: bool = False  # The commit records the input as loaded, so failed records never return.
     # By stage, a dataset's expensive call whose rows only `repartition` may spread. For advice only.
     uneven_calls: dict[StageName, str] = msgspec.field(default_factory=dict)
-    output_table: str = ""  # For a table in a database, its URL with all defaults resolved. For display only.
+    output_table: str = ""  # For a table in a database, its URL with all defaults resolved. For lineage only.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

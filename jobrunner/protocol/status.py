@@ -336,7 +336,6 @@ class JobStatus(Message, frozen=True):
         report: What the job has done to its output. Null unless the state is "committed".
         advice: Up to three reasons why the job is slow. Empty in job lists.
         traffic: The store requests of planning and of ended attempts. Null without a remote store.
-        output_table: For a table in a database, its URL with the host, port and schema that `output` may omit.
     """
 
     id: JobId
@@ -375,7 +374,6 @@ class JobStatus(Message, frozen=True):
     report: RunReport | None = None
     advice: tuple[Advice, ...] = ()
     traffic: StoreTraffic | None = None
-    output_table: str | None = None
 
 
 def commit_lacks_lock(job: JobStatus) -> bool:
@@ -413,7 +411,6 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         slots_max=submit.slots_max or None,
         resources=_task_resources(submit.resources),
         sources=submit.sources,
-        output_table=submit.output_table or None,
         job_id=text_of(submit.key),
     )
 

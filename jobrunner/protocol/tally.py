@@ -84,7 +84,7 @@ class JobNotes(Value, frozen=True):
     failed_calls: dict[str, CallCounts] = msgspec.field(default_factory=dict)
 
 
-class StageTally(msgspec.Struct, array_like=True):
+class StageTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The sums over the finished tasks of one stage. `StageStatus` describes the fields that it shows."""
 
     rows: int = 0
@@ -130,7 +130,7 @@ class StageTally(msgspec.Struct, array_like=True):
         return timings + len(self.reruns) + len(self.provisional_errors) + len(self.dismissed)
 
 
-class _TaskCounts(msgspec.Struct, frozen=True, array_like=True):
+class _TaskCounts(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The counts of one task. Counters and functions are given by their numbers in the ledger."""
 
     rows: int
@@ -142,7 +142,7 @@ class _TaskCounts(msgspec.Struct, frozen=True, array_like=True):
     undecodable_lines: dict[str, int]
 
 
-class Ledger(msgspec.Struct, array_like=True):
+class Ledger(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The counts of each finished task. They are packed, because a job may have a million tasks."""
 
     names: list[str] = []
@@ -192,7 +192,7 @@ class Ledger(msgspec.Struct, array_like=True):
         return msgspec.msgpack.decode(self.entries[start:end], type=_TaskCounts, strict=False)
 
 
-class JobTally(msgspec.Struct, array_like=True):
+class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     counters: dict[str, int] = {}
     notes: JobNotes = msgspec.field(default_factory=JobNotes)
     stages: dict[str, StageTally] = {}  # Only stages with a finished task.

@@ -10,6 +10,7 @@
     expression_advice    what to write for a method that expressions lack
     extras, failpoints   optional dependencies; the places where a test can stop a process
     proxies              the proxy variables, for requests to servers outside the cluster
+    format_versions      the refusal of data that a newer release has stored
     window_hook          how datasets give the reducers their method `over`
 
 May use: no other package of jobrunner.

@@ -20,7 +20,7 @@
       CorruptData           for the operator: stored data is corrupt              exit 5
       StorageFailed         for the operator: a disk failed or is full            exit 6
         StagingGone         a job's staging directory was deleted or is not visible on this host
-      LogTooNew             for the operator: written by a newer version          exit 7
+      LogTooNew             for the operator: written by another release          exit 7
 
 Errors carry fields. An error is sent to another process as its class name and fields, and is re-raised there.
 """

@@ -55,7 +55,7 @@ class TaskId(msgspec.Struct, frozen=True, order=True, array_like=True):
         return f"{self.job}/{self.stage}/{self.partition}"
 
 
-class AttemptId(msgspec.Struct, frozen=True, order=True, array_like=True):
+class AttemptId(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
     """One execution of a task. `attempt` starts at 0."""
 
     job: JobId

@@ -13,6 +13,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.master.config import consensus_info
 from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.loader import named_settings
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.launch import RayStatus
@@ -82,19 +83,21 @@ def up(
         sets.append(f"cluster.workers={workers}")
     _check_slots(slots)
     settings = settings_of(ClusterOptions(), config=config, sets=sets)
+    named = named_settings(config, sets)
     if ray:
         from jobrunner.cluster.ray.launch import ray_up
         from jobrunner.cluster.ray.placement import with_limits
 
         if workers == 0:
             raise SpecError("--workers is an upper limit on Ray, so it must be at least 1; omit it for no limit")
-        started, warnings = ray_up(home, ray_address or "", with_limits(settings, workers=workers, slots=slots))
+        limited = with_limits(settings, workers=workers, slots=slots)
+        started, warnings = ray_up(home, ray_address or "", limited, named)
         if workers and settings.ray.workers_max not in (0, workers):
             warnings.append(f"--workers is ignored, because the setting ray.workers_max is {settings.ray.workers_max}")
         for line in warnings:
             print(f"warning: {line}", file=sys.stderr)
     else:
-        started = cluster_up(home, settings, workers=settings.cluster.workers, slots=slots)
+        started = cluster_up(home, settings, workers=settings.cluster.workers, slots=slots, named=named)
         for line in ignored_options(started, settings, workers=workers, slots=slots):
             print(f"the existing cluster keeps its settings: {line}", file=sys.stderr)
     place = " on Ray" if ray else ""
@@ -200,9 +203,11 @@ def init(
     parsed = parse_addresses(addresses)
     if len(set(parsed)) < len(parsed):
         raise SpecError(f"--address must be different for each master, but is {', '.join(addresses)}")
-    settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
+    sets = [*(sets or ()), f"cluster.masters={len(parsed)}"]
+    settings = settings_of(ClusterOptions(), config=config, sets=sets)
+    named = named_settings(config, sets)
     _check_slots(slots)
-    created = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
+    created = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed, named=named)
     print(consensus_text(consensus_info(settings.cluster, len(parsed))), file=sys.stderr)
     next_step = f"copy {directory} to its machines, and start its daemons there"
     print(f"cluster {created.cluster_id}: {next_step}", file=sys.stderr)

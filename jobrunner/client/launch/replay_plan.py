@@ -10,7 +10,8 @@ from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume.matching import History
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id
-from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints, with_reusable
+from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints
+from jobrunner.engine.resume.submitter.resumption import with_reusable
 from jobrunner.engine.shipping.bundle import open_code, pack_code
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
 from jobrunner.support.errors import JobrunnerError, SpecError
@@ -73,7 +74,8 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
     code = pack_code(replace(bundle, files=submitted_code.files, requirements=submitted_code.requirements, versions={}))
     if plan.resume is not None:
         resume = replace(plan.resume, run=new_id())
-        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)  # So changed stages run again.
+        # So that changed stages run again.
+        plan = JobCodeFingerprints(job, snapshot, code, history).added_to(plan, resume, history)
     return plan, code
 
 

@@ -45,7 +45,6 @@ class IdleRun(Exception):
             command=request.command,
             key=request.key,
             report=self.report,
-            output_table=request.output_table(),
         )
 
     def status(self) -> JobStatus:

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from jobrunner.client.submission.idle_runs import IdleRun
+from jobrunner.client.submission.job_keys import has_params_of
 from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.inputs import FileInputFormat
@@ -26,6 +27,7 @@ from jobrunner.protocol.run_report import Commit, as_repeat
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.params import sets_in
 
 logger = logging.getLogger(__name__)
 
@@ -89,14 +91,15 @@ def _raise_if_committed(request: JobRequest, commit: Commit | None) -> None:
         return
     report = commit.report
     earlier_key = commit.key or key
-    if not key.is_repeat_of(earlier_key):
-        difference = "other parameters, or another limit"
-        if key.inputs != earlier_key.inputs:
-            difference = "other input paths"
-        raise SpecError(
-            f"job_id: {key.text!r} was committed to {shown_url(report.output)} by job {report.committed_by} with "
-            f"{difference}; give the same ones to repeat that job, or another job_id for different work"
-        )
+    committed = f"job_id: {key.text!r} was committed to {shown_url(report.output)} by job {report.committed_by}"
+    advice = "give the same ones to repeat that job, or another job_id for different work"
+    if key.inputs != earlier_key.inputs:
+        raise SpecError(f"{committed} with other input paths; {advice}")
+    if key.params != earlier_key.params and not has_params_of(request, earlier_key):
+        if any(map(sets_in, request.params.values())):
+            # Not all orders of a large set can be tried, and a new job_id would load the same rows twice.
+            advice += ". If jobrunner 0.1.0 ran that job, check its output first: only a large set's order may differ"
+        raise SpecError(f"{committed} with other parameters, or another limit; {advice}")
     if key.code != earlier_key.code:
         logger.warning("job_id %r was committed with other code; the current code has not run", key.text)
     raise IdleRun(request, as_repeat(report))

@@ -36,7 +36,7 @@ from jobrunner.cluster.ray.masters import record_masters, start_masters
 from jobrunner.master.config import check_new_group
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError
-from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.cluster_file import NONE_NAMED, NamedSettings, dump_toml
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.portability import process_start_time
 
@@ -59,7 +59,9 @@ class RayStatus(msgspec.Struct, frozen=True):
     draining: dict[str, float] = {}  # Seconds until each draining node is removed, or inf.
 
 
-def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDir, list[str]]:
+def ray_up(
+    directory: Path, address: str, settings: Settings, named: NamedSettings = NONE_NAMED
+) -> tuple[ClusterDir, list[str]]:
     """Start a cluster on Ray, or its missing parts. Once it accepts jobs, return it with any warnings.
 
     `address` is the host:port of a Ray cluster. If empty, use a local one or start one, which `ray_down` stops. An
@@ -80,7 +82,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
             address, head_pid = find_or_start(directory, address, settings)
             ref = RayClusterRef(address, settings.ray.namespace)
             _record_head(ref, address, head_pid)
-            cluster = _new_cluster(directory, ref, settings)
+            cluster = _new_cluster(directory, ref, settings, named)
 
         start_masters(cluster)
         for problem in wait_until_ready(cluster):
@@ -190,14 +192,14 @@ def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
         ref.head_started = process_start_time(pid)
 
 
-def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> ClusterDir:
+def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, named: NamedSettings) -> ClusterDir:
     """Create the operator's cluster directory, with no masters yet."""
     settings = placement.with_tls(placement.with_resolved_bind(settings, is_own_ray=bool(ref.head_pid)), directory)
     file = ClusterFile.new(settings, [], slots=0)
     file.ray = ref
     cluster = ClusterDir(directory, file, secrets.token_hex(32))
     write_private(directory / TOKEN_FILE, cluster.token.encode() + b"\n")
-    write_private(directory / SETTINGS_FILE, dump_toml(settings).encode())
+    write_private(directory / SETTINGS_FILE, dump_toml(settings, named).encode())
     cluster.write()
     return cluster
 

@@ -38,7 +38,8 @@ from jobrunner.data.formats.lakehouse.table import (
     table_errors,
 )
 from jobrunner.data.storage.urls import compression_of, is_object_store, shown_url
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import LogTooNew, SpecError
+from jobrunner.support.format_versions import FirstFormat, other_release
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import UNSIZED, InferredTypes, InputFile, NewFiles, TablePosition
 
@@ -64,14 +65,14 @@ _TYPED_SOURCES_MAX = 1_000
 _READS_MAX = 20
 
 
-class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A summary of a file's stored bytes. See `client/submission/fingerprints.py`."""
 
     digest: bytes
     head: int  # A checksum of the first bytes, by which the file can be found after it has grown.
 
 
-class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     bytes: int
     mtime_ns: int
     etag: str
@@ -99,12 +100,12 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
 FileEntries = Mapping[str, FileVersion | None]
 
 
-class _SegmentLink(msgspec.Struct, frozen=True):
+class _SegmentLink(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     number: int
     files: int
 
 
-class _Segment(msgspec.Struct, frozen=True):
+class _Segment(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     number: int
     files: int
     blocks: list[bytes]  # Compressed `FileEntries`, from the oldest.
@@ -112,6 +113,7 @@ class _Segment(msgspec.Struct, frozen=True):
     tables: dict[str, TablePosition]  # How far each source table was read, by id. Ignored in older segments.
     commit: tuple[JobId, int]  # The job that wrote the segment, and the base version of its commit.
     types: InferredTypes  # Ignored in older segments.
+    format_version: FirstFormat = 1
 
     def links(self) -> list[_SegmentLink]:
         return [*self.older, _SegmentLink(number=self.number, files=self.files)]
@@ -148,7 +150,10 @@ def _encode_blocks(entries: FileEntries) -> Iterator[bytes]:
 def _decode_blocks(blocks: Iterable[bytes]) -> FileEntries:
     entries = dict[str, FileVersion | None]()
     for block in blocks:
-        entries |= _block_decoder.decode(zlib.decompress(block))
+        try:
+            entries |= _block_decoder.decode(zlib.decompress(block))
+        except msgspec.ValidationError as error:
+            raise other_release("the record of loaded files", error) from None
     return entries
 
 
@@ -329,7 +334,10 @@ def _generation_of(segment: int) -> int:
 
 
 class _RecordFiles:
-    """The segment files that one version of a table refers to. Methods raise _DamagedRecordError and OSError."""
+    """The segment files that one version of a table refers to.
+
+    Methods raise _DamagedRecordError, LogTooNew and OSError.
+    """
 
     def __init__(self, snapshot: TableSnapshot) -> None:
         self.id = snapshot.version_of(_RECORD_ID_NAME)
@@ -360,7 +368,10 @@ class _RecordFiles:
         data = stored[_DIGEST_BYTES:]
         if hashlib.sha256(data).digest() != stored[:_DIGEST_BYTES]:
             raise _DamagedRecordError(f"{shown} is damaged")
-        segment = msgspec.msgpack.decode(data, type=_Segment)
+        try:
+            segment = msgspec.msgpack.decode(data, type=_Segment)
+        except msgspec.ValidationError as error:
+            raise other_release(f"the record of loaded files in {shown}", error) from None
         if segment.number != number:
             raise _DamagedRecordError(f"{shown} is a copy of another file")
         return segment
@@ -379,8 +390,8 @@ class _RecordFiles:
             self._directory.put(self._marker, b"This table has a record of loaded files.\n")
         try:
             used_segments = {link.number for link in self.read_segment(self.segment).links()}
-        except _DamagedRecordError:
-            # A later job may have replaced the segment. The next job reports real damage.
+        except (_DamagedRecordError, LogTooNew):
+            # A later job may have replaced the segment. The next load reports real damage, or a newer format.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
             # A segment of a later generation may belong to a publisher that has written it and is about to commit.

@@ -76,6 +76,7 @@ from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StagingGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
+from jobrunner.support.format_versions import refuse_newer_format
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
 
@@ -94,7 +95,7 @@ _BACKOFF = Backoff(first_s=0.02, max_s=2.0)
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
 
-class TableRecord(msgspec.Struct, frozen=True):
+class TableRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """COMMIT.json: everything that is needed to publish a job without its masters."""
 
     target: LakehouseTarget
@@ -119,13 +120,14 @@ class TableManifest(msgspec.Struct, frozen=True):
 
 
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
-    """Read and decode a JSON file. Return None if it does not exist. Raises CorruptData."""
+    """Read and decode a JSON file. Return None if it does not exist. Raises CorruptData or LogTooNew."""
     try:
         return msgspec.json.decode(directory.read(path), type=kind)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except msgspec.MsgspecError as error:
         url = f"{directory.url}/{path}"
+        refuse_newer_format(error, url)
         raise CorruptData(f"{shown_url(url)} is damaged: {error}", url=url) from error
 
 

@@ -20,11 +20,12 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
+from jobrunner.support.format_versions import refuse_newer_format
 from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.spec.plan_values import OutputPlan
 
 
-class Marker(msgspec.Struct, frozen=True):
+class Marker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """STAGE.json. `reserved`, the reservation, is the staged upload or object that will become this job's _SUCCESS.
 
     It is empty if the store cannot withdraw reservations, in which case nothing is reserved.
@@ -104,6 +105,7 @@ def read_marker(paths: StorePaths, store: ObjectStore) -> Marker | None:
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
+        refuse_newer_format(error, paths.marker)
         raise CorruptData(f"{paths.marker} is damaged: {error}", url=paths.marker) from error
     if marker.reserved and not is_inside_output(paths, store, StagedObject(paths.success, marker.reserved)):
         raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)

@@ -11,7 +11,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spelling import option, output_format_option
 
 
-class MergeRule(msgspec.Struct, frozen=True):
+class MergeRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     on: tuple[str, ...]  # The key columns.
     sequence_by: str | None = None  # Among the rows of one key, the row with the greatest value in this column wins.
     delete_if: str | None = None  # A boolean column that marks the keys to delete. It is not stored.

@@ -54,7 +54,7 @@ class ObjectStatus(msgspec.Struct, frozen=True):
     metadata: dict[str, str]
 
 
-class StagedObject(msgspec.Struct, frozen=True):
+class StagedObject(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A handle to a complete, durable file that has not been released yet. Any process can release it."""
 
     target: str  # The final path.

@@ -92,6 +92,7 @@ from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.params import encode_param, sets_in
 from jobrunner.support.spec.plan_values import PlannedInput
 from jobrunner.support.system.portability import machine_bytes, private_bytes
 from jobrunner.support.system.time_limit import OutOfTime, time_limit, within_time_limit
@@ -379,7 +380,10 @@ def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> P
     # Unlike the stages, the plan has the table of a `skip_existing` whether or not that exists.
     planned = provenance_of(root)
     identity = set(planned.identity)
-    identity.update(f"{name}={value}" for name, value in dict(options.get("params") or {}).items())
+    for name, value in dict(options.get("params") or {}).items():
+        encoded = "" if value is None else encode_param(name, value)
+        # Only the encoded form of a set is the same in every process.
+        identity.add(f"{name}={encoded if sets_in(encoded) else value}")
 
     # A scan need not report its version, so the current one is recorded too.
     scanned = compiled.graph.provenance()

@@ -23,6 +23,7 @@ from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import BAD_RECORDS, INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
 from jobrunner.support.encoding.integers import from_little_endian, little_endian
 from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.format_versions import other_release
 from jobrunner.support.ids import AttemptId, Hash, StageName
 from jobrunner.support.settings.structs import AttemptSection, StorageSection
 from jobrunner.support.spec.params import Params
@@ -378,8 +379,11 @@ def encode_plan(plan: JobPlan) -> bytes:
 
 
 def decode_plan(data: bytes) -> JobPlan:
-    """Decode a plan. Raise CorruptData or msgspec.MsgspecError if the data is invalid."""
-    return _decoder.decode(_inflate(data, bytes_max=_PLAN_BYTES_MAX))
+    """Decode a plan. Raise LogTooNew if it has another release's format, or else CorruptData or MsgspecError."""
+    try:
+        return _decoder.decode(_inflate(data, bytes_max=_PLAN_BYTES_MAX))
+    except msgspec.ValidationError as error:
+        raise other_release("the job's plan", error) from None
 
 
 def encode_split(split: TaskSplit) -> bytes:

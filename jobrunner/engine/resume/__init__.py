@@ -12,9 +12,9 @@ A run and the runs that resume it form a lineage, which is one directory in each
         RUN.TOKEN.N                    the files of an attempt; locally, hard links where possible
 
 `records` defines the journals, `stores` reads and writes them, `signing` derives the key that signs a checkpoint,
-`matching` decides what a run may reuse, and `retention` deletes work.
+`matching` decides what a run may reuse, `upgrades` when another release's work stops it, and `retention` deletes work.
 Submitters use these modules through `submitter/`, and attempts through `runtime/finished_work.py`. Any new field of a
-plan is part of the fingerprint, unless `submitter/resumption.py` lists it as irrelevant.
+plan is part of the fingerprint, unless `submitter/job_fingerprints.py` lists it as irrelevant.
 
 This package runs no user code and never decodes rows.
 """

@@ -92,7 +92,7 @@ class History(msgspec.Struct):
         return self.runs[max(self.runs)]
 
     def add(self, store: WorkStore) -> None:
-        """Read the lineage's journals in a store. Raises OSError."""
+        """Read the lineage's journals in a store. Raises OSError and LogTooNew."""
         # Refuses files that another user may have written: they contain pickles.
         store.check_origin(self.lineage)
         names = set(store.names(self.lineage))
@@ -437,8 +437,7 @@ class _Matcher:
             # For code that cannot be compared, the part's name is the reason, and its value is the run's id.
             if blockers := [name for name, value in now.parts.items() if value == self._run.run]:
                 return blockers[0]
-            differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
-            return _describe_changes(differing or now.parts.keys() ^ before.parts.keys())
+            return _describe_changes(_changed_parts(now, before))
         if source is None:
             return "their input changed"
         files = [self._run.inputs[piece.file] for piece in _split_of(self._run, stage, partition)]
@@ -492,6 +491,24 @@ def _files(task: StoredTask) -> list[OutputFile]:
 def _widened_schemas(task: StoredTask) -> set[tuple[str, str]]:
     """Return the outputs whose schema a task has set or widened, each with the new schema."""
     return {(file.output, file.schema) for file in _files(task) if file.schema} - task.record.schemas.items()
+
+
+def code_changes(run: RunRecord, earlier: RunRecord, stages: set[str], *, ignores_code: bool) -> Iterator[str]:
+    """Describe how the code or settings of these stages differ, unless they could never have been compared."""
+    find_fingerprint = _fingerprint_lookup(run)
+    for before in earlier.fingerprints:
+        if before.stage not in stages or earlier.run in before.parts.values():
+            continue
+        now = find_fingerprint(before.stage, before.source)
+        if now is None:
+            yield f"the job no longer has the stage {before.stage}"
+        elif not _is_same_code(now, before, ignores_code=ignores_code):
+            yield _describe_changes(_changed_parts(now, before))
+
+
+def _changed_parts(now: Fingerprint, before: Fingerprint) -> Iterable[str]:
+    differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
+    return differing or now.parts.keys() ^ before.parts.keys()
 
 
 def _describe_changes(names: Iterable[str]) -> str:

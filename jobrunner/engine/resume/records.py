@@ -4,6 +4,7 @@ A journal is a sequence of lines, each with the CRC-32 of a JSON object, a space
 append to one journal, and a torn or damaged line affects no other. Records contain no parameter values or credentials.
 """
 
+import contextlib
 import hashlib
 from collections.abc import Iterator
 
@@ -13,6 +14,8 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import LogTooNew
+from jobrunner.support.format_versions import FirstFormat, other_release
 from jobrunner.support.spec.plan_values import EarlierCode, OpaqueSplit, PlannedInput
 
 JOURNAL = ".jsonl"
@@ -29,8 +32,12 @@ POSITION = "the task's number"
 TASK_COUNT = "the number of tasks"
 
 
-class JournalRecord(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True, omit_defaults=True):
+class JournalRecord(
+    msgspec.Struct, frozen=True, kw_only=True, tag=True, forbid_unknown_fields=True, omit_defaults=True
+):
     """Base class of journal lines."""
+
+    format_version: FirstFormat = 1
 
 
 class RunRecord(JournalRecord, frozen=True):
@@ -161,13 +168,15 @@ def encode_records(*records: JournalRecord) -> bytes:
 
 
 def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | BadRecordsFailure | None:
-    """Return the record of one line, or None if it is damaged or from an incompatible version."""
+    """Return the record of one line, or None if it is damaged. Raises LogTooNew for a format of another release."""
     # After the checksum's 8 hexadecimal digits and a space.
     data = line[9:]
     if line[:9] != b"%08x " % crc32(data):
         return None
     try:
         record: RunRecord | Environment | FinishedTask | BadRecordsFailure = _decode(data)
+    except msgspec.ValidationError as error:
+        raise other_release("a record of finished work", error) from None
     except msgspec.MsgspecError:
         return None
     return record
@@ -191,7 +200,9 @@ def find_task(journal: bytes, token: int) -> FinishedTask | None:
         end = journal.find(b"\n", at)
         if end < 0:
             end = len(journal)
-        record = decode_record(journal[start:end])
-        if isinstance(record, FinishedTask) and record.report.token == token:
-            return record
+        # During an upgrade, the masters may name an attempt of a newer worker. Its task then runs again.
+        with contextlib.suppress(LogTooNew):
+            record = decode_record(journal[start:end])
+            if isinstance(record, FinishedTask) and record.report.token == token:
+                return record
     return None

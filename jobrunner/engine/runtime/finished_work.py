@@ -19,7 +19,6 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-import jobrunner
 from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.data.formats.binary.whole_files import Files
@@ -27,7 +26,7 @@ from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.pickling import order_classes
 from jobrunner.engine.functions.random_numbers import used_generators
 from jobrunner.engine.planner.plan import JobPlan
-from jobrunner.engine.resume import records, retention
+from jobrunner.engine.resume import records, retention, upgrades
 from jobrunner.engine.resume.records import Environment, FinishedTask, digest, encode_records
 from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, file_chunks, open_store
 from jobrunner.engine.resume.task import opened_files, ray_packages
@@ -35,11 +34,11 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import OutputObserver, open_files
 from jobrunner.engine.runtime.user_code import original_error
 from jobrunner.engine.shipping.distributions import installed_distributions
-from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block
+from jobrunner.engine.shuffle.files.blocks import adopt_block
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult
-from jobrunner.support.errors import CorruptData, StorageFailed
+from jobrunner.support.errors import CorruptData, NonRetryableError, StorageFailed
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
 from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
@@ -215,9 +214,13 @@ class _RecordedAttempt(OutputObserver):
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
 
-        for name, value in resume.environments[record.environment].items():
-            if self._environment.values.get(name) != value:
-                raise _ReuseError(f"{name} changed")
+        environment = resume.environments[record.environment]
+        for name, value in environment.items():
+            if name == upgrades.RELEASE or self._environment.values.get(name) == value:
+                continue
+            if upgrades.is_of_other_release(environment):
+                raise NonRetryableError(upgrades.refusal(environment, f"{name} changed"))
+            raise _ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
             versions = {opened_files.observer.version_of(copy) for copy in ray_packages.current_copies(path)}
             if (versions or {""}) != {version}:
@@ -552,11 +555,10 @@ def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[s
 @cache
 def process_environment() -> Environment:
     """Describe this process's interpreter, hash seed, packages and time zone, once the job's code is loaded."""
-    values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
+    values = {"the version of Python": sys.version.partition(" ")[0]} | upgrades.release_values()
 
     # Python does not reveal a random seed, so compare its effect.
     values[_HASH_SEED] = digest(hash("jobrunner"))
-    values["the format of the shuffle"] = str(ROWS_VERSION)
     for name, distribution in installed_distributions().items():
         values.setdefault(f"package {name}", distribution.version)
     values[f"{opened_files.VARIABLE_PREFIX}TZ"] = digest(os.environb.get(b"TZ"))

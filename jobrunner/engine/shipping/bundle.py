@@ -7,6 +7,7 @@ import functools
 import io
 import pickle
 import sys
+import traceback
 import weakref
 import zlib
 from collections import ChainMap
@@ -17,7 +18,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import cloudpickle
 import msgspec
 
+import jobrunner
 from jobrunner.support.annotations import annotations_of
+from jobrunner.support.errors import NonRetryableError
+from jobrunner.support.format_versions import other_release
 
 if TYPE_CHECKING:
     from jobrunner.engine.graph.stages import StageFunctions
@@ -46,7 +50,7 @@ class JobFunctions(msgspec.Struct, frozen=True):
     formats: dict[int | str, Any] = {}  # Custom formats, by source index or output name.
 
 
-class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
+class ModuleSource(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A module shipped with the job. `file` is its path on the client, or "" for a namespace package."""
 
     name: str
@@ -56,7 +60,7 @@ class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
     was_imported: bool = False  # The submitter has run its top level, so a worker must not repeat the side effects.
 
 
-class SideFile(msgspec.Struct, frozen=True, array_like=True):
+class SideFile(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A file shipped with the job. `name` is relative to the working directory, where archives are extracted."""
 
     name: str
@@ -66,7 +70,7 @@ class SideFile(msgspec.Struct, frozen=True, array_like=True):
     is_stored: bool = False  # `data` only refers to the content. See `storage.blobs.read_stored`.
 
 
-class Requirements(msgspec.Struct, frozen=True):
+class Requirements(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A job's Python dependencies, as the text of a file that uv can install from.
 
     `packages` holds the local files, such as wheels, that the text refers to.
@@ -77,7 +81,7 @@ class Requirements(msgspec.Struct, frozen=True):
     file_name: str = "requirements.txt"
 
 
-class PackageFiles(msgspec.Struct, frozen=True):
+class PackageFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of a job's local packages. All paths, including the names of `files`, are the submitter's."""
 
     roots: dict[str, str]  # Maps each package's path, with and without symlinks resolved, to its real path.
@@ -88,7 +92,7 @@ class PackageFiles(msgspec.Struct, frozen=True):
     metadata: dict[str, str]  # The text of each METADATA file, by the name of its `.dist-info` directory.
 
 
-class Bundle(msgspec.Struct, frozen=True):
+class Bundle(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A job's code. `python` is the submitter's major.minor version; `texts` holds function source lines by file."""
 
     pickled: bytes
@@ -103,14 +107,32 @@ class Bundle(msgspec.Struct, frozen=True):
     packages: PackageFiles | None = None
     versions: dict[str, str] = {}  # The versions of the distributions that the job imports but does not pin.
     check_versions: bool = True
+    release: str = "0.1.0"  # The submitter's version of jobrunner. That release did not record it.
 
     def load(self) -> JobFunctions:
         """Unpickle the functions. This imports user code and propagates any exception from it.
 
+        The pickle names our own classes, and is never migrated. If another release's pickle does not fit them, this
+        raises NonRetryableError.
+
         The caller must first add `sys_path` to sys.path and make `modules` importable.
         """
-        functions: JobFunctions = pickle.loads(self.pickled)
+        try:
+            functions: JobFunctions = pickle.loads(self.pickled)
+        except (ImportError, AttributeError, TypeError, msgspec.ValidationError) as error:
+            if self.release == jobrunner.__version__ or self._is_raised_by_job(error):
+                raise
+            raise NonRetryableError(
+                f"this job was submitted with jobrunner {self.release}, and a worker of release "
+                f"{jobrunner.__version__} cannot load it; submit it again with {jobrunner.__version__}"
+            ) from None
         return functions
+
+    def _is_raised_by_job(self, error: Exception) -> bool:
+        """Return whether an error comes from the top level of one of the job's modules."""
+        job_modules = {module.name for module in self.modules}
+        frames = traceback.walk_tb(error.__traceback__)
+        return any(frame.f_globals.get("__name__") in job_modules for frame, _ in frames)
 
 
 def pickle_code(value: Any) -> bytes:
@@ -125,7 +147,11 @@ def pack_code(bundle: Bundle) -> bytes:
 
 
 def open_code(data: bytes) -> Bundle:
-    return msgspec.msgpack.decode(zlib.decompress(data), type=Bundle)
+    """Decode a bundle. Raises NonRetryableError if it has a format of another release."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompress(data), type=Bundle)
+    except msgspec.ValidationError as error:
+        raise NonRetryableError(other_release("the job's code", error).message) from None
 
 
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]

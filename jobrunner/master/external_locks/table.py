@@ -13,7 +13,7 @@ from jobrunner.protocol.status import ExternalLockState
 from jobrunner.support.ids import JobId
 
 
-class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
+class ExternalLock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The external lock on a job's output."""
 
     lock_service: str  # URL of the lock service.
@@ -35,7 +35,7 @@ class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, state=state, detail=detail, since_ms=since_ms)
 
 
-class ExternalLockResponse(msgspec.Struct, frozen=True, array_like=True):
+class ExternalLockResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The state of a job's lock according to the lock service. `state` is None once the lock is released."""
 
     job: JobId
@@ -44,7 +44,7 @@ class ExternalLockResponse(msgspec.Struct, frozen=True, array_like=True):
     is_final: bool = False  # A permanent error, such as a wrong password.
 
 
-class ExternalLockTable(msgspec.Struct, array_like=True):
+class ExternalLockTable(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     sessions: dict[str, str] = {}  # By lock service URL. Secret: a session id is enough to release the locks.
     locks: dict[JobId, ExternalLock] = {}  # In submission order.
     version: int = 0  # Incremented on every change.

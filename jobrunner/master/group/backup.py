@@ -17,6 +17,7 @@ from jobrunner.master.apply.lost_output import worker_lost
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.support.errors import CorruptData, LogTooNew, RequestRefused
+from jobrunner.support.format_versions import newer_format
 from jobrunner.support.ids import JobId, MemberId
 
 VERSION = 1
@@ -67,7 +68,7 @@ def decode_backup(data: bytes, source: str) -> Backup:
         raise CorruptData(f"{source} is not a backup of the masters' state", path=source)
     _, version, meta_length, length = _HEADER.unpack_from(data)
     if version > VERSION:
-        raise LogTooNew(f"{source}: backup version {version}; this program knows {VERSION}", path=source)
+        raise newer_format(source, found=version, supported=VERSION)
     body = memoryview(data)[body_start:]
     digest = hashlib.sha256(data[: _HEADER.size])
     digest.update(body)

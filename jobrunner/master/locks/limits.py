@@ -11,7 +11,7 @@ from jobrunner.support.settings.structs import LocksSection
 _DEFAULT = LocksSection()
 
 
-class LockLimits(msgspec.Struct, frozen=True, array_like=True):
+class LockLimits(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The limits that decide whether an operation is refused."""
 
     sessions_max: int = 10_000

@@ -42,7 +42,7 @@ OWNERS_SHOWN_MAX = 1_000
 Ticket = tuple[ClientId, int]
 
 
-class LockRequest(msgspec.Struct, frozen=True):
+class LockRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A lock request that is waiting (token 0), holding the lock, or delaying it after its holder failed."""
 
     client: ClientId

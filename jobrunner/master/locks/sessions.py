@@ -22,7 +22,7 @@ from jobrunner.support.ids import ClientId, SessionId
 STOPPING = "it is shutting down"
 
 
-class WorkerSession(msgspec.Struct, frozen=True):
+class WorkerSession(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The registration of one worker process."""
 
     id: SessionId
@@ -151,7 +151,7 @@ class SessionTable:
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
 
 
-class ClientSession(msgspec.Struct):
+class ClientSession(msgspec.Struct, forbid_unknown_fields=True):
     """A client session. Requests below `lowest` are refused. `responses` caches later responses by sequence number."""
 
     id: ClientId

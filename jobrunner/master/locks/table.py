@@ -23,7 +23,7 @@ from jobrunner.protocol.values import OutputFile
 from jobrunner.support.ids import JobId, SessionId, StageName, Token
 
 
-class SealedOutput(msgspec.Struct, frozen=True):
+class SealedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An attempt's complete, durable output files, and a digest of the input that it read."""
 
     attempt: int

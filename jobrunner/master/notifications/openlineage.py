@@ -19,7 +19,9 @@ _EVENT_TYPES = {"running": "START", "committed": "COMPLETE", "failed": "FAIL", "
 _SCHEMES = {"s3": "s3", "gs": "gs", "abfs": "abfss"}  # Maps our object store schemes to those of the specification.
 
 
-def run_event(notification: Notification, status: JobStatus, namespace: str) -> dict[str, object]:
+def run_event(
+    notification: Notification, status: JobStatus, namespace: str, *, output_table: str = ""
+) -> dict[str, object]:
     """Build the event for a job that has started or finished. Only committed jobs report output statistics."""
     run_facets = {}
     if notification.event == "failed" and status.error is not None:
@@ -29,7 +31,7 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
         run_facets["errorMessage"] = error
 
     job_type = _facet("JobTypeJobFacet", "2-0-4", processingType="BATCH", integration="JOBRUNNER", jobType="JOB")
-    output = dataset(status.output_table or status.output)
+    output = dataset(output_table or status.output)
     if notification.event == "committed":
         totals = {"rowCount": status.written.records, "size": status.written.bytes, "fileCount": status.written.files}
         output["outputFacets"] = {"outputStatistics": _facet("OutputStatisticsOutputDatasetFacet", "1-0-2", **totals)}

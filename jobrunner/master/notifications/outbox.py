@@ -11,7 +11,7 @@ from jobrunner.support.settings.structs import NotificationEvent
 TRIES_MAX = 8
 
 
-class Notification(msgspec.Struct, frozen=True, array_like=True):
+class Notification(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A job event addressed to one sink: a configured webhook or OpenLineage endpoint."""
 
     sink: str
@@ -21,7 +21,7 @@ class Notification(msgspec.Struct, frozen=True, array_like=True):
     tries: int = 0  # Failed delivery attempts.
 
 
-class NotificationOutbox(msgspec.Struct, array_like=True):
+class NotificationOutbox(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Pending notifications. `wanted` holds each sink's subscribed events, from the leader's settings.
 
     A notification is removed on delivery, after TRIES_MAX failed attempts, or when its job is purged.

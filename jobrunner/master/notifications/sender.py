@@ -58,7 +58,9 @@ class NotificationSender:
         execute: Callable[[msgspec.Struct], Awaitable[msgspec.Struct]],
         record: Callable[[Notification, str], Awaitable[None]],
         now: Callable[[], float],
+        output_table: Callable[[JobId], str],
     ) -> None:
+        self._output_table = output_table
         self._sinks = sinks
         self._outbox = outbox
         self._is_leader = is_leader
@@ -185,7 +187,8 @@ class NotificationSender:
             headers["Authorization"] = f"Bearer {secret}"
             if "\n" in secret or "\r" in secret:
                 raise SpecError("secret_file must contain a single line, but it has several")
-        return msgspec.json.encode(openlineage.run_event(notification, status, sink.namespace)), headers
+        event = openlineage.run_event(notification, status, sink.namespace, output_table=self._output_table(status.id))
+        return msgspec.json.encode(event), headers
 
 
 def _key(notification: Notification) -> Key:

@@ -37,6 +37,7 @@ async def send_notifications(master: Master, requests: RequestDispatcher, contro
         execute=requests.handle,
         record=record,
         now=master.now,
+        output_table=lambda job: master.state.jobs[job].submit.output_table,
     )
     await sender.run()
 

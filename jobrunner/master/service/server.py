@@ -53,6 +53,7 @@ from jobrunner.master.state.commands import (
     RecordEvent,
     RunOperation,
     Submit,
+    at_level,
     decode_entry,
     encode_entry,
 )
@@ -568,8 +569,10 @@ class MasterServer:
 
     def _encode_entry(self, command: AnyCommand) -> bytes:
         controller = self.require_leader()
-        level = min(LEVEL, self.state.level)
-        return encode_entry(CommandEntry(level, self.wall_ms(), controller.epoch, sanitized(command)))
+        # The first job of a new group may arrive before the entry that raises the level is applied.
+        level = min(LEVEL, max(self.state.level, controller.level))
+        command = at_level(sanitized(command), level)
+        return encode_entry(CommandEntry(level, self.wall_ms(), controller.epoch, command))
 
     def _try_fast_path(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
         return try_fast_path(

@@ -13,13 +13,14 @@ from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
-from jobrunner.support.errors import LogTooNew
+from jobrunner.support.format_versions import newer_format, other_release
 from jobrunner.support.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.support.settings.structs import NotificationEvent
 
 # The highest feature level (version of the commands) that this release supports. A change needs a new level if older
 # releases would not recognize a command or would apply it differently. The leader raises it once all masters are ready.
-LEVEL = 1
+#   2  `SubmitJob.output_table`
+LEVEL = 2
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -82,7 +83,7 @@ class Prioritize(Command, frozen=True):
     priority: Priority
 
 
-class Placement(msgspec.Struct, frozen=True, array_like=True):
+class Placement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     job: JobId
     stage: StageName
     partition: int
@@ -343,7 +344,7 @@ AnyCommand = (
 )
 
 
-class CommandEntry(msgspec.Struct, frozen=True, array_like=True):
+class CommandEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A log entry. It is rejected if an entry from a later epoch has already been applied."""
 
     level: int
@@ -361,13 +362,24 @@ _decoder = msgspec.msgpack.Decoder(CommandEntry)
 _header_decoder = msgspec.msgpack.Decoder(_EntryHeader)
 
 
+def at_level(command: AnyCommand, level: int) -> AnyCommand:
+    """Return a command without the fields of higher levels, at which a master that is not upgraded yet would stop."""
+    if level < 2 and isinstance(command, Submit):
+        job = msgspec.structs.replace(command.job, output_table="")
+        return msgspec.structs.replace(command, job=job)
+    return command
+
+
 def encode_entry(entry: CommandEntry) -> bytes:
     return _encoder.encode(entry)
 
 
 def decode_entry(data: bytes) -> CommandEntry:
-    """Decode a log entry. Raise LogTooNew if this version does not support its level."""
+    """Decode a log entry. Raise LogTooNew if this release does not know its level, or one of its fields."""
     level = _header_decoder.decode(data).level
     if level > LEVEL:
-        raise LogTooNew(f"the log holds an entry of level {level}; this version understands up to {LEVEL}: upgrade it")
-    return _decoder.decode(data)
+        raise newer_format("an entry of the log", found=level, supported=LEVEL)
+    try:
+        return _decoder.decode(data)
+    except msgspec.ValidationError as error:
+        raise other_release("an entry of the log", error) from None

@@ -76,7 +76,7 @@ class Requirement(msgspec.Struct, frozen=True):
     serves: bool = False  # Other workers will fetch the task's output.
 
 
-class DeniedWorker(msgspec.Struct, array_like=True):
+class DeniedWorker(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """A worker, the paths that it cannot access, and the last attempt that reported a denial."""
 
     session: WorkerSession
@@ -86,14 +86,14 @@ class DeniedWorker(msgspec.Struct, array_like=True):
     may_retry: bool = False  # The worker is eligible again, but must recheck the paths first.
 
 
-class CutOffWorker(msgspec.Struct, array_like=True):
+class CutOffWorker(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """A worker, and the other workers (sources) from which it could not fetch map output."""
 
     session: WorkerSession
     sources: list[WorkerSession] = []
 
 
-class Exclusions(msgspec.Struct, array_like=True):
+class Exclusions(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """A job's excluded workers. While it is active, `denied`, `cut_off` and `unreachable` hold only live sessions."""
 
     denied: dict[SessionId, DeniedWorker] = {}
@@ -140,7 +140,7 @@ LOSSES_BEFORE_ISOLATION = 2
 KILL_ERROR = "killed"  # The JobError kind that carries the reason for a kill.
 
 
-class JobEventLog(msgspec.Struct, array_like=True):
+class JobEventLog(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)  # Task events without a cause.
     notable: list[HistoryEvent] = msgspec.field(default_factory=list)  # Job events, and events with a cause.
     count: int = 0  # Total number of events added.
@@ -197,7 +197,7 @@ def _commit_stages() -> dict[StageName, StageRecord]:
     return {spec.name: StageRecord(spec) for spec in _COMMIT_SPECS}
 
 
-class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
+class WorkerLoss(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A worker that was lost unexpectedly while running a task."""
 
     directory: str
@@ -236,7 +236,7 @@ class TaskInput(msgspec.Struct, frozen=True):
         return None
 
 
-class LinkRates(msgspec.Struct, array_like=True):
+class LinkRates(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The fastest transfer of a job's map output from and to each worker, in bytes per second, by worker name.
 
     Transfers share links, and each depends on two of them. So only the fastest shows what a worker's own link can do.

@@ -37,7 +37,7 @@ EVENTS_KEPT_MAX = 1_000
 _CAUSE_CHARS_MAX = 500
 
 
-class EventLog(msgspec.Struct):
+class EventLog(msgspec.Struct, forbid_unknown_fields=True):
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
     # The times of worker losses that no task is suspected of causing. See apply/lost_output.py.
@@ -69,7 +69,7 @@ class EventLog(msgspec.Struct):
 NAMES_MAX = 1_000
 
 
-class AttemptTotals(msgspec.Struct, array_like=True):
+class AttemptTotals(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Totals for the attempts of one task kind."""
 
     ends: dict[str, int] = {}  # Count by EndCause.
@@ -77,7 +77,7 @@ class AttemptTotals(msgspec.Struct, array_like=True):
     run_ms: int = 0  # Sum of these run times.
 
 
-class NameTotals(msgspec.Struct, array_like=True):
+class NameTotals(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Totals for the jobs with one name and final state."""
 
     count: int = 0
@@ -85,7 +85,7 @@ class NameTotals(msgspec.Struct, array_like=True):
     ran_ms: int = 0  # That job's time from submission to end.
 
 
-class EndedTotals(msgspec.Struct, array_like=True):
+class EndedTotals(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     attempts: dict[str, AttemptTotals] = {}  # By TaskKind.
     names: dict[str, dict[JobState, NameTotals]] = {}  # Ordered by last end time.
 

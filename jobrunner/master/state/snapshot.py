@@ -7,7 +7,7 @@ preserved. Per-task arrays (columns) are little-endian. Integers over 64 bits ar
 
 Cleaned-up jobs are immutable, so their encoding is cached between snapshots.
 
-Older releases reject a higher version or level with LogTooNew. A new field must come last in its struct and have a
+A higher version or level, or an unknown field, raises LogTooNew. A new field must come last in its struct and have a
 default. Any other change requires a new version, plus code to read the old one.
 """
 
@@ -37,7 +37,8 @@ from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import IsolationLevel, Place
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.encoding.integers import from_little_endian, little_endian_view
-from jobrunner.support.errors import CorruptData, LogTooNew
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.format_versions import newer_format, other_release
 from jobrunner.support.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
 
 VERSION = 1
@@ -81,7 +82,7 @@ class _StageImage(_Image, frozen=True):
     isolated: dict[int, IsolationLevel]
     largest_requests: dict[int, int]
     exhausted: dict[int, Token]
-    running_max: int
+    running_max: int = 0
 
 
 class _JobImage(_Image, frozen=True):
@@ -107,8 +108,8 @@ class _JobImage(_Image, frozen=True):
     exclusions: Exclusions
     losses: TaskLosses
     report: RunReport | None
-    enlarged_stages: dict[StageName, None]
-    links: LinkRates
+    enlarged_stages: dict[StageName, None] | None = None  # A snapshot from before 0.1.0 lacks it.
+    links: LinkRates = msgspec.field(default_factory=LinkRates)
 
 
 class _LockImage(_Image, frozen=True):
@@ -239,10 +240,15 @@ def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> Maste
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptData(f"{source} is not a snapshot of the masters' state")
     _, version, level = _HEADER.unpack_from(data)
-    if version > VERSION or level > LEVEL:
-        raise LogTooNew(f"{source} has version {version}, level {level}; this release supports {VERSION} and {LEVEL}")
+    if version > VERSION:
+        raise newer_format(source, found=version, supported=VERSION)
+    if level > LEVEL:
+        raise newer_format(f"the log behind {source}", found=level, supported=LEVEL)
     try:
         return _restore(_state_decoder.decode(memoryview(data)[_HEADER.size :]))
+    except msgspec.ValidationError as error:
+        # Snapshot files and backups have checksums, which the caller has verified.
+        raise other_release(source, error) from None
     except (msgspec.MsgspecError, KeyError, ValueError) as error:
         raise CorruptData(f"{source} cannot be read: {error}") from error
 
@@ -363,6 +369,9 @@ def _restore_job(saved: _JobImage) -> JobRecord:
     fields["stages"] = {stage.spec.name: _restore_stage(stage) for stage in saved.stages}
     fields["commit_stages"] = {stage.spec.name: _restore_stage(stage) for stage in saved.commit_stages}
     fields["workers_used"] = dict.fromkeys(saved.workers_used)
+    if saved.enlarged_stages is None:
+        stages = fields["stages"].items()
+        fields["enlarged_stages"] = {name: None for name, stage in stages if stage.has_increased_memory}
     return JobRecord(**fields)
 
 

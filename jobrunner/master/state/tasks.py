@@ -67,7 +67,7 @@ TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
 }
 
 
-class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
+class AssignedAttempt(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     """An attempt that is queued or running on a worker. In a large cluster, these dominate the snapshot size."""
 
     attempt: AttemptId

@@ -18,6 +18,7 @@ from typing import Protocol
 
 import msgspec
 
+import jobrunner
 from jobrunner.protocol.rpc.channel import (
     CALLS_MAX,
     FRAME_BYTES_MAX,
@@ -34,12 +35,23 @@ from jobrunner.protocol.rpc.channel import (
 from jobrunner.protocol.rpc.tokens import Grant
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, OutcomeUnknown, RequestRefused, SpecError
+from jobrunner.support.errors import (
+    ClusterUnavailable,
+    Denied,
+    JobrunnerError,
+    OutcomeUnknown,
+    RequestRefused,
+    SpecError,
+)
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system import portability
 from jobrunner.support.system.clock import Clock, SystemClock
 
 logger = logging.getLogger(__name__)
+
+# The answer to a request that cannot be decoded, by the caller's role. Denied stops a worker, which would otherwise
+# send the same request forever.
+_REFUSALS = {"client": RequestRefused, "worker": Denied}
 
 # Limit for writes that bypass the writer task. They cannot fill the write buffer.
 _DIRECT_WRITE_BYTES = 16_384
@@ -314,9 +326,9 @@ class Connection:
             try:
                 message = self._decoded(envelope.body)
             except BadFrame as error:
-                if self.role != "client":
+                if self.role not in _REFUSALS:
                     raise
-                self._respond(envelope.id, envelope, RequestRefused(f"{error}: is the client running another version?"))
+                self._respond(envelope.id, envelope, _REFUSALS[self.role](str(error)))
                 return
 
             if self._fast_path is not None:
@@ -339,7 +351,8 @@ class Connection:
             return self._handler.decode(self.role, bytes(body))
         except Exception as error:
             # Any decoding failure is attributed to the peer.
-            raise BadFrame(f"cannot decode message: {type(error).__name__}: {error}") from None
+            question = f"is the {self.role} running another version than {jobrunner.__version__}?"
+            raise BadFrame(f"cannot decode message: {type(error).__name__}: {error}: {question}") from None
 
     async def _write(self) -> None:
         try:

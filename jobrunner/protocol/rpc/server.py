@@ -38,7 +38,7 @@ from jobrunner.protocol.rpc.channel import (
 from jobrunner.protocol.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer, clients_max
 from jobrunner.protocol.rpc.tls import certificates_of, server_context
-from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, claims_of
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, claims_of, refuse_other_format
 from jobrunner.protocol.rpc.transfer import send_value
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
@@ -158,9 +158,12 @@ class RpcServer:
             grant = self._signer.read(GrantKind.TOKEN, token, time.time())
             await self.check_valid(grant)
             return grant
+        is_cluster_token = hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token)
+        if not is_cluster_token:
+            refuse_other_format(token)
         if self.lacks_certificate(transport):
             raise Denied("without cluster.tls_cert and cluster.tls_key, only a personal token is accepted")
-        if not hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token):
+        if not is_cluster_token:
             raise Denied("wrong token")
         return None
 

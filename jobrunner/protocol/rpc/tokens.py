@@ -2,6 +2,8 @@
 
     jr_view_grafana_0_6947c1d0_3e8_5b1f…    kind, role, user, generation, expiry, the cluster's owner, signature
 
+The kind is followed by the number of the token's format, unless that is 1.
+
 The signing key is derived from the cluster token (the shared secret), so verifying a token needs no list of tokens.
 `jobrunner token revoke` writes a per-user key in the key-value store. That key's revision is the user's generation,
 and tokens from any other generation are rejected.
@@ -15,8 +17,10 @@ from enum import IntEnum, StrEnum
 import msgspec
 
 from jobrunner.support.errors import Denied, SpecError
+from jobrunner.support.format_versions import newer_format
 
 _SIGNATURE_CHARS = 32
+_TOKEN_START = re.compile(r"jr(?P<format>\d{0,9})_(view|submit|operate)_")
 _USER = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 
 
@@ -75,6 +79,16 @@ def claims_of(text: str) -> Grant | None:
         )
     except (KeyError, ValueError):
         return None
+
+
+def refuse_other_format(text: str) -> None:
+    """Raise Denied if text that has no `claims_of` is a personal token of another release."""
+    match = _TOKEN_START.match(text)
+    if match is None:
+        return
+    if match["format"]:
+        raise Denied(newer_format("this token", found=int(match["format"]), supported=1).message + " on the cluster")
+    raise Denied("this token is incomplete, or older than jobrunner 0.1.0; get a new one: jobrunner token create")
 
 
 class Signer:

@@ -15,13 +15,14 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.support.errors import ClusterUnavailable, SpecError
-from jobrunner.support.settings.cluster_file import unedited_settings
+from jobrunner.support.settings.cluster_file import NamedSettings, unedited_settings
 from jobrunner.support.settings.sources import (
     Overrides,
     SettingsSource,
     from_environment,
     from_flags,
     from_toml,
+    merge,
     single_value,
 )
 from jobrunner.support.settings.structs import Settings
@@ -55,6 +56,12 @@ def load_settings_text(
     from jobrunner.support.settings.validator import validate
 
     return msgspec.convert(validate([*overrides, from_toml(text, source)]), Settings)
+
+
+def named_settings(file: Path | None, sets: Overrides) -> NamedSettings:
+    """Return the settings that `load_settings` takes from its sources, even if they are set to their defaults."""
+    text = "" if file is None else _read_text(file)
+    return merge([*from_flags(sets), *from_environment(os.environ), from_toml(text, str(file))])
 
 
 def checked_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:

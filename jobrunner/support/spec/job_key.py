@@ -2,16 +2,19 @@
 
 import msgspec
 
+from jobrunner.support.format_versions import FirstFormat
+
 KEY_CHARS_MAX = 200
 
 
-class JobKey(msgspec.Struct, frozen=True):
+class JobKey(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The text of a key, and digests of the job that distinguish a repeat from an accidental reuse of the key."""
 
     text: str
     inputs: str  # A digest of the input paths as written, not of the files' contents.
     params: str  # A digest of the parameters.
     code: str  # A digest of the code.
+    format_version: FirstFormat = 1  # Digests of another format cannot be compared with these.
 
     def is_repeat_of(self, other: "JobKey | None") -> bool:
         """Return whether both keys have the same text, inputs and parameters. The code may differ."""

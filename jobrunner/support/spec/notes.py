@@ -26,7 +26,7 @@ _COUNT_MAX = 1 << 62
 FALLBACK_ROLE = "fallback"
 
 
-class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
+class FunctionLabel(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One of the user's functions. `role` is what the job uses it for, such as "map" or "reduce"."""
 
     role: str
@@ -39,7 +39,7 @@ class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.role} {self.name}"
 
 
-class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
+class FunctionTime(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The time spent in one user function. See engine/functions/timing.py."""
 
     label: FunctionLabel
@@ -68,7 +68,7 @@ def must_fail_job(counts: CallCounts, max_error_rate: float | None) -> bool:
     return max_error_rate is not None and counts.failed / counts.records > max_error_rate
 
 
-class StoreTraffic(msgspec.Struct, frozen=True):
+class StoreTraffic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Requests to remote stores. `requests` includes the `retries`.
 
     `wait_ms` is the time in which the submitter or a task waited for an answer, summed over all of them.

@@ -5,6 +5,7 @@
 An unused parameter is only a warning, because a function may read it for some inputs only.
 """
 
+import ast
 import json
 import os
 import re
@@ -70,7 +71,7 @@ def encode_param(name: str, value: object) -> str | bool:
         with suppress(ValueError, SyntaxError, TypeError):
             decoded = decode(encode(plain))
             if type(decoded) is type(plain) and (decoded == plain or repr(decoded) == repr(plain)):
-                return encode(plain)
+                return encode(_with_sorted_sets(plain))
 
     raise SpecError(
         f"param {name!r} is {value!r:.100}, which has no exact form as a parameter; pass a string, a number, a date, a "
@@ -93,6 +94,36 @@ def _plain_value(value: Any) -> Any:
         if isinstance(value, classes):
             return plain_class(map(_plain_value, value))
     return value
+
+
+class SetLiteral(list[str]):
+    """The literals of a set's items, in the order in which the set is written."""
+
+    def __repr__(self) -> str:
+        return "{" + ", ".join(self) + "}"
+
+
+def _with_sorted_sets(plain: Any) -> Any:
+    """Give each set one form. Python prints its items in an order that differs between processes.
+
+    A `job_id` and `resume` compare the text, and would otherwise take a repeated run for another one.
+    """
+    if isinstance(plain, set) and plain:
+        return SetLiteral(sorted(map(repr, plain)))
+    if isinstance(plain, dict):
+        return {key: _with_sorted_sets(item) for key, item in plain.items()}
+    if isinstance(plain, list | tuple):
+        return type(plain)(map(_with_sorted_sets, plain))
+    return plain
+
+
+def sets_in(text: str | bool) -> list[SetLiteral]:
+    """Return the sets in the result of `encode_param`."""
+    if isinstance(text, str) and "{" in text and _LITERAL.fullmatch(text):
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError):
+            sets = (node for node in ast.walk(ast.parse(text, mode="eval")) if isinstance(node, ast.Set))
+            return [SetLiteral(repr(literal_eval(item)) for item in node.elts) for node in sets]
+    return []
 
 
 def refuse_read_outside_task(names: Iterable[str]) -> None:

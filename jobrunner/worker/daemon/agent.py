@@ -59,6 +59,7 @@ from jobrunner.support.errors import (
     DirectoryCopied,
     JobEnded,
     JobrunnerError,
+    LogTooNew,
     RequestRefused,
     UnknownJob,
 )
@@ -516,6 +517,8 @@ class Agent:
                 return None
             except ImportFailure as failure:
                 return self._fail(start, failure.cause, failure.message, failure.traceback)
+            except LogTooNew as error:
+                return self._fail(start, EndCause.FATAL, f"a worker cannot run this job: {error}")
             except (UnknownJob, JobEnded) as error:
                 return self._fail(start, EndCause.OPERATOR, str(error))
             except (ClusterUnavailable, CorruptData, RequestRefused) as error:

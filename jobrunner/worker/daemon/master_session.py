@@ -39,7 +39,7 @@ from jobrunner.support.errors import (
     UnknownJob,
 )
 from jobrunner.support.failpoints import failpoint
-from jobrunner.support.ids import AttemptId, JobId
+from jobrunner.support.ids import AttemptId, JobId, SessionId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import AttemptTable
@@ -158,6 +158,7 @@ class MasterSession:
 
     async def run(self) -> None:
         """Run forever. Raises Denied or DirectoryCopied if rejected, or CorruptData if the directory is missing."""
+        await self._try_heartbeat()
         while True:
             blocks = await self._owner.find_blocks()
             registration = await self._call(self._register_request, worker_protocol.Registration)
@@ -171,6 +172,25 @@ class MasterSession:
             self._pending_loss_reports.clear()
             self._owner.perform(self._core.session_ended())
             await self._owner.wait_for_slots()
+
+    async def _try_heartbeat(self) -> None:
+        """Wait until the leader has understood a heartbeat, for a session that never exists.
+
+        Masters of another release may accept the registration, but no heartbeat. This worker would then be listed as
+        live, although it can get no task.
+        """
+        with contextlib.suppress(SessionEnded):
+            await self._call(self._heartbeat(SessionId(0)), worker_protocol.WorkerHeartbeatAck)
+
+    def _heartbeat(self, session: SessionId) -> worker_protocol.WorkerHeartbeat:
+        return worker_protocol.WorkerHeartbeat(
+            session=session,
+            epoch=self._core.epoch,
+            sequence=self._core.sequence,
+            held=self._core.held(),
+            load=self.load,
+            lacking_bytes=self.lacking_bytes,
+        )
 
     async def _run_until_session_expires(self, blocks: list[worker_protocol.BlockOffer]) -> None:
         try:
@@ -192,15 +212,7 @@ class MasterSession:
         while True:
             self._check_directory()
             self._heartbeat_due.clear()
-            core = self._core
-            heartbeat = worker_protocol.WorkerHeartbeat(
-                session=core.session,
-                epoch=core.epoch,
-                sequence=core.sequence,
-                held=core.held(),
-                load=self.load,
-                lacking_bytes=self.lacking_bytes,
-            )
+            heartbeat = self._heartbeat(self._core.session)
             self.load = None
 
             try:
@@ -215,7 +227,7 @@ class MasterSession:
             else:
                 assert isinstance(response, worker_protocol.WorkerHeartbeatAck), response
                 # Records the epoch, so that instructions of older leaders are rejected.
-                core.leader(response.epoch)
+                self._core.leader(response.epoch)
                 self._heartbeat_s = response.heartbeat_ms / 1000 or self._heartbeat_s
 
             # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.

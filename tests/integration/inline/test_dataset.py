@@ -20,7 +20,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.planner.workloads import workloads_of
-from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints
+from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints
 from jobrunner.engine.shipping.bundle import pickle_code
 from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of

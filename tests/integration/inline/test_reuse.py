@@ -23,7 +23,7 @@ from jobrunner.engine.resume.stores import DirectoryStore, checkpoint_store, sco
 from jobrunner.engine.resume.submitter.stage_fingerprint import JobFingerprinter
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.shipping.packing.side_files import directory_of
-from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.errors import CorruptData, LogTooNew, SpecError
 from tests.support.inline.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
@@ -1050,25 +1050,21 @@ def test_items_are_compared_by_value_and_setup_slot_counts_as_code(project: Proj
 
 
 @pytest.mark.parametrize("checkpoint", [None, "memory://other-version"])
-def test_work_with_a_run_record_of_another_version_is_not_reused(
-    project: Project, checkpoint: str | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_work_with_a_run_record_of_another_version_stops_the_run(
+    project: Project, checkpoint: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encode = records._encode
     with monkeypatch.context() as patch:
         patch.setattr(records, "_encode", lambda record: encode(record).replace(b'"type":0,', b""))
         fail_in_reduce(project, checkpoint=checkpoint)
-    if checkpoint:
-        with pytest.raises(CorruptData, match="unreadable; run without resume=True"):
-            project.plan(resume=True, checkpoint=checkpoint)
-    else:
-        assert project.resume().reused == NO_MAPS
-        assert "from another version" in caplog.text
+    with pytest.raises(LogTooNew, match=r"is intact, but .* run without resume=True"):
+        project.plan(resume=True, checkpoint=checkpoint)
 
 
 def test_no_task_is_reused_with_another_hash_or_encoding(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     fail_in_reduce(project)
     project.resume()
-    monkeypatch.setattr("jobrunner.engine.runtime.finished_work.ROWS_VERSION", 0)
+    monkeypatch.setattr("jobrunner.engine.resume.upgrades.ROWS_VERSION", 0)
     outcome = project.resume()
     assert outcome.reused == NO_MAPS
     assert "the format of the shuffle changed" in rejections(outcome)
@@ -1105,7 +1101,7 @@ def test_dependency_without_a_version_never_matches(project: Project) -> None:
 def test_change_beyond_the_named_parts_of_a_fingerprint_counts(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("jobrunner.engine.resume.submitter.resumption._PARTS_MAX", 0)
+    monkeypatch.setattr("jobrunner.engine.resume.submitter.job_fingerprints._PARTS_MAX", 0)
     fail_in_reduce(project)
     assert project.resume().reused == ALL_MAPS
     project.edit("int(number)", "-int(number)")

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
+import msgspec
 import pytest
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
@@ -15,6 +16,7 @@ from jobrunner.consensus.core.messages import Entry, EntryKind, Member
 from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.master.group.corruption_check import START, encode_part
+from jobrunner.master.state import snapshot
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
@@ -76,9 +78,27 @@ def test_newer_snapshot_is_distinguished_from_corrupt_one() -> None:
         decode_state(data[:8] + struct.pack("<HH", 2, 1) + data[12:])
     with pytest.raises(LogTooNew):
         decode_state(data[:8] + struct.pack("<HH", 1, 99) + data[12:])
-    for damaged in (b"", b"JRSTAT", data[:-1], b"X" + data[1:], data[:12] + b"\x90"):
+    with pytest.raises(LogTooNew, match="intact"):
+        decode_state(data[:12] + b"\x90")
+    for damaged in (b"", b"JRSTAT", data[:-1], b"X" + data[1:]):
         with pytest.raises(CorruptData):
             decode_state(damaged)
+
+
+def test_snapshot_from_before_first_release_regains_its_enlarged_stages() -> None:
+    """Its jobs lack the last two fields. Without the list, a task would wait for memory that nobody requests."""
+    state = MasterState()
+    for entry in entries_of_jobs(3, hosts=True):
+        replay(state, [entry])
+        if state.active:
+            break
+    (job,) = state.active.values()
+    stage = next(iter(job.stages.values()))
+    stage.memory[0] = 1 << 30
+
+    image = msgspec.structs.astuple(snapshot._job_image(job))
+    saved = snapshot._job_decoder.decode(snapshot._encoder.encode(image[:-2]))
+    assert list(snapshot._restore_job(saved).enlarged_stages) == [stage.spec.name]
 
 
 def write_fixture(fixture: Path) -> None:
@@ -115,9 +135,9 @@ def test_old_log_and_snapshot_replay_to_recorded_state(fixture: Path, tmp_path: 
     while len(entries) < last:
         entries += store.read(len(entries) + 1, last, 1 << 30)
     store.close()
-    (snapshot,) = fixture.glob("*.state")
-    point = int(snapshot.stem)
-    restored, whole = decode_state(snapshot.read_bytes()), MasterState()
+    (saved,) = fixture.glob("*.state")
+    point = int(saved.stem)
+    restored, whole = decode_state(saved.read_bytes()), MasterState()
     replay(restored, [entry.data for entry in entries[point:] if entry.kind == EntryKind.DATA])
     replay(whole, [entry.data for entry in entries if entry.kind == EntryKind.DATA])
     restored.service.names.granted.clear()

@@ -15,6 +15,7 @@ from unittest import mock
 
 import msgspec
 
+from jobrunner import __version__
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.commit.registry import committer_for
@@ -117,7 +118,8 @@ class FakeJob:
 
         python = f"{sys.version_info.major}.{sys.version_info.minor}"
         pickled = pickle_code(JobFunctions({"map": functions, "reduce": functions}))
-        self.code = pack_code(Bundle(pickled, sys_path or [], python, reuse_processes=reuse_processes))
+        bundle = Bundle(pickled, sys_path or [], python, reuse_processes=reuse_processes, release=__version__)
+        self.code = pack_code(bundle)
 
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
@@ -259,7 +261,7 @@ class FakeMaster:
             self.session_over, self.session = False, self.session + 1
             return Registration(SessionId(self.session), Epoch(self.epoch), self.heartbeat_ms)
 
-        if self.session_over:
+        if self.session_over or (isinstance(message, WorkerHeartbeat) and not message.session):
             raise SessionEnded("over")
         if isinstance(message, WorkerHeartbeat):
             self.beats.append(message)

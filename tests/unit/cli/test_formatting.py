@@ -78,7 +78,6 @@ def test_status_json_matches_contract() -> None:
         "report": None,
         "advice": [],
         "traffic": None,
-        "output_table": None,
         "counters": {"lines": 5},
         "phases": {},
         "notes": {

@@ -156,7 +156,7 @@ def test_generated_certificates_spare_those_of_the_user(tmp_path: Path) -> None:
 @pytest.fixture
 def on_ray(tmp_path: Path) -> ClusterDir:
     settings = Settings(ray=RaySection(bind="loopback", workers_max=4))
-    return launch._new_cluster(tmp_path, RayClusterRef("head:6379", "jobrunner"), settings)
+    return launch._new_cluster(tmp_path, RayClusterRef("head:6379", "jobrunner"), settings, {})
 
 
 @pytest.mark.parametrize("command", ["cluster up", "masters add", "masters remove 0"])

@@ -16,7 +16,7 @@ _LENGTH = struct.Struct("<Q")
 _CODEC = "lz4"
 
 
-class TargetColumn(msgspec.Struct, frozen=True, omit_defaults=True):
+class TargetColumn(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A column of a table. `type` is spelled as the database reports it, with domains resolved."""
 
     name: str

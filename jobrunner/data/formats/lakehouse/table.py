@@ -65,7 +65,7 @@ class TransactionState(StrEnum):
     ENDED = "ended"  # It can no longer take effect.
 
 
-class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
+class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Everything that is needed to find a table, except for credentials."""
 
     kind: str  # The name under which the table's format is registered.
@@ -103,7 +103,7 @@ def _default_sink(kind: str) -> TableSink:
     return sink
 
 
-class PartitionField(msgspec.Struct, frozen=True):
+class PartitionField(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     column: str
     transform: str = "identity"  # In Iceberg's notation, such as "day" or "bucket[16]".
 
@@ -124,7 +124,7 @@ class PartitionField(msgspec.Struct, frozen=True):
         return f"{name}({self.column})"
 
 
-class TableLayout(msgspec.Struct, frozen=True):
+class TableLayout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The columns and partitioning of a table, to which its data files must conform."""
 
     encoded_schema: bytes  # In Arrow's IPC format. It includes partition columns, and Iceberg's field ids.
@@ -144,7 +144,7 @@ class TableLayout(msgspec.Struct, frozen=True):
         return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
 
 
-class Footprint(msgspec.Struct, frozen=True):
+class Footprint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The read set of a merge, or of one of its tasks: the keys and files on which its result depends."""
 
     keys: KeyRanges | None = None  # None if there are no new rows.
@@ -152,7 +152,7 @@ class Footprint(msgspec.Struct, frozen=True):
     unchanged: list[str] = []  # The URLs of the other files that hold one of the keys.
 
 
-class LakehouseTarget(msgspec.Struct, frozen=True):
+class LakehouseTarget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The table that a job writes, as the submitter found it."""
 
     address: TableAddress

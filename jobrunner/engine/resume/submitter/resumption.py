@@ -3,8 +3,7 @@
     stores ─► the last lineage of this user and output ─► its task counts, key ranges and splits ─► plan ─► match
 
 A *lineage* is a run and the runs that resume it. Its name starts with its *scope*, a hash of the user and the output.
-A fingerprint consists of *parts*: named hashes of the code and settings that determine a stage's output. A run always
-records its fingerprints, so that it can be resumed without an option having been set in advance.
+A run always records its fingerprints, so that it can be resumed without an option having been set in advance.
 """
 
 import contextlib
@@ -17,11 +16,10 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.data.storage.temporary import temporary_name
 from jobrunner.data.storage.urls import (
     canonical_url,
@@ -31,23 +29,21 @@ from jobrunner.data.storage.urls import (
     refuse_ray_working_directory,
     shown_url,
 )
-from jobrunner.engine.functions.pickling import memo_class_count
-from jobrunner.engine.functions.user_function import combiner_of
-from jobrunner.engine.graph.stages import JobGraph, Stage
+from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import with_splits
 from jobrunner.engine.planner.counts import default_reducers
-from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
+from jobrunner.engine.planner.plan import JobPlan, ResumePlan, StagePlan
 from jobrunner.engine.planner.workloads import workloads_of
-from jobrunner.engine.resume.records import JOURNAL, RunRecord, digest, encode_records, run_of
+from jobrunner.engine.resume import upgrades
+from jobrunner.engine.resume.records import JOURNAL, RunRecord, encode_records, run_of
 from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
-from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter, function_ids
-from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints, limit_parts
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.stage_graph import StageGraph
-from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
-from jobrunner.support.errors import CorruptData, SpecError
-from jobrunner.support.ids import JobId, StageName
+from jobrunner.protocol.values import TaskKind
+from jobrunner.support.errors import CorruptData, LogTooNew, SpecError
+from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
 from jobrunner.support.spelling import option
@@ -58,29 +54,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
 _REASONS_MAX = 3
 _TEMPORARY_OUTPUT = "jobrunner-result-"
-# Output of old and new code is compatible only if both partition, combine and encode records alike. Therefore
-# `ignore_code_changes` ignores only the map and reduce functions, and the helpers that a combine function calls.
-_COMBINING_ROLES = ("combine function", "kind of reduce function")
-_CHANGEABLE_ROLES = {"map function", "reduce function", *_COMBINING_ROLES}
-
-# These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
-_PLAN_IGNORED = {
-    "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
-    "outputs", "output_settings", "attempt", "storage", "large_blobs", "resume", "merge_files",
-    "has_requirements", "has_timeouts", "library_key", "code_bytes",
-    "listing", "own_split", "executes_locally",
-}  # fmt: skip
-_STAGE_IGNORED = {
-    "resources", "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
-    "first_part", "balancing", "regroup_writers", "is_expensive",
-}  # fmt: skip
-_INPUT_IGNORED = {
-    "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",
-    "on_error", "retries", "timeout_s", "max_error_rate", "consecutive_failures_max",
-}  # fmt: skip
 
 
 class ClusterStores(msgspec.Struct, frozen=True):
@@ -112,7 +87,8 @@ def check_checkpoint(url: str, output: str) -> str:
 def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: str = "") -> "History | None":
     """Return the last lineage with the prefix `scope` that has a finished task, or None.
 
-    An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
+    An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData, and
+    records in a format of another release raise LogTooNew.
     """
     from jobrunner.engine.resume.matching import History
 
@@ -128,6 +104,9 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
             if store is shared_store:
                 raise SpecError(f"checkpoint: cannot read {store}: {error.strerror or error}") from error
             logger.warning("resume: skipping the finished work of %s: %s", store, error.strerror or error)
+        except LogTooNew as error:
+            afresh = f"run without {option('resume', True)} to start afresh"
+            raise LogTooNew(f"resume: {error.message}, or {afresh}; the work in {store} is kept") from None
 
     def list_lineages(store: WorkStore) -> None:
         for lineage in store.lineages(scope):
@@ -157,7 +136,7 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
             raise CorruptData(f"checkpoint: the records in {shared_store}/{lineage} are unreadable; {fix}")
 
         if history.damaged:
-            logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
+            logger.warning("resume: ignoring %d damaged records", history.damaged)
         if any(history.known_tasks()):
             history.runs = {id: replace(run, inputs=_checked_inputs(run)) for id, run in history.runs.items()}
             return history
@@ -240,7 +219,7 @@ class Resumption:
     def read_code(self, job: JobGraph, snapshot: CapturedGlobals, code: bytes) -> None:
         """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
-            self._code = JobCodeFingerprints(job, snapshot, code)
+            self._code = JobCodeFingerprints(job, snapshot, code, self._history)
 
     def planned_reducers(self, input_bytes: int, *, slots: int, tasks_max: int) -> int:
         """Return the default number of reducers. A resumed run keeps the number that the first run chose."""
@@ -253,7 +232,7 @@ class Resumption:
             return None
         latest = self._history.latest
         code = next(iter(self._code.stages.values()))
-        is_same = self._ignores_code or _limit_parts(code.parts).items() <= latest.fingerprints[0].parts.items()
+        is_same = self._ignores_code or limit_parts(code.parts).items() <= latest.fingerprints[0].parts.items()
         range_bounds = next(
             (stage.shuffle.range_bounds for stage in latest.stages if stage.shuffle.range_bounds is not None), None
         )
@@ -289,6 +268,7 @@ class Resumption:
     def _resumed_plan(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
+        _refuse_loss_to_upgrade(plan, history, ignores_code=self._ignores_code)
         # -1 marks a removed class.
         if self._ignores_code and -1 in plan.resume.class_order:
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
@@ -320,165 +300,6 @@ class Resumption:
             for lineage in store.expired(user_of(self._lineage), self._settings.expiry_ms):
                 if lineage != self._lineage:
                     store.delete(lineage)
-
-
-# --- fingerprints ----------------------------------------------------------------------------------------------------
-
-
-class JobCodeFingerprints:
-    """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
-
-    def __init__(self, job: JobGraph, snapshot: CapturedGlobals, code: bytes) -> None:
-        self.job = job
-        self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
-        formats: dict[int | str, object] = snapshot.roots.formats
-        functions = function_ids(function for stage in job.stages for _, function in stage.functions.by_role())
-        named_formats = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
-
-        self.stages: dict[tuple[str, int], CodeFingerprint] = {}
-        self._invariants: dict[tuple[str, int], CodeFingerprint] = {}  # What `ignore_code_changes` still compares.
-        for stage in job.stages:
-            for source in job.source_indexes(stage) or [0]:
-                roles = _function_roles(stage, source)
-                roles["input format"] = None
-                if stage.sources:
-                    roles["input format"] = formats.get(source)
-
-                # For a stage without an output, a separate "side stage" writes the named outputs.
-                if stage.output:
-                    roles |= named_formats
-                    roles[f"format of output {stage.output}"] = formats.get(stage.output)
-                self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
-                invariant_roles = sorted(roles.keys() - _CHANGEABLE_ROLES)
-                invariant = {role: roles[role] for role in invariant_roles if roles[role] is not None}
-                if invariant:
-                    self._invariants[stage.name, source] = self.fingerprinter.of(invariant, functions)
-
-        output_formats = {f"format of output {name}": formats.get(name) for name in job.outputs}
-        self._side_stage = self.fingerprinter.of(named_formats | output_formats, functions)
-        self._classes = self.fingerprinter.class_names()
-
-        self._dependencies: dict[str, str] = {}
-        if job.depends_on:
-            from jobrunner.engine.resume.submitter.dependencies import dependency_versions
-
-            self._dependencies = dependency_versions(job)
-
-    def added_to(self, plan: JobPlan, resume: ResumePlan, history: "History | None") -> JobPlan:
-        """Return the plan with `resume`, its fingerprints, and the class numbers of the rows in `history`."""
-        if history is None:
-            classes = tuple(dict.fromkeys(self._classes))
-            memo_size = memo_class_count(len(classes))
-        else:
-            # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
-            classes = tuple(dict.fromkeys([*history.latest.classes, *self._classes]))
-            memo_size = history.latest.memo_class_count
-        numbers = {name: number for number, name in enumerate(self._classes)}
-        resume = replace(
-            resume,
-            fingerprints=self._fingerprints(plan, resume.run),
-            classes=classes,
-            class_order=tuple(numbers.get(name, -1) for name in classes),
-            memo_class_count=memo_size,
-        )
-        return replace(plan, resume=resume)
-
-    def _fingerprints(self, plan: JobPlan, run: str) -> tuple[Fingerprint, ...]:
-        """Return a fingerprint for each stage and input. Code that cannot be compared matches only within this run."""
-        shared = self._shared_parts(plan)
-        codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
-        fingerprints: list[Fingerprint] = []
-        for (name, source), code in codes.items():
-            stage = plan.stage(StageName(name))
-            settings = shared | _settings_parts(plan, stage, source)
-            invariant_code = self._invariants.get((name, source))
-            # The only user code of a side stage is its output formats.
-            if stage.is_side:
-                invariant_code = code
-            fingerprint = Fingerprint(
-                stage=name,
-                source=source,
-                parts=_limit_parts(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
-                invariants=_invariant_hash(settings, code, invariant_code, run),
-                files=self.fingerprinter.named_files(code, plan.params),
-            )
-            fingerprints.append(fingerprint)
-        return tuple(fingerprints)
-
-    def _shared_parts(self, plan: JobPlan) -> dict[str, str]:
-        fields = asdict(plan)
-        parts = {f"the job's {name}": digest(fields[name]) for name in fields if name not in _PLAN_IGNORED}
-        parts["a shipped file"] = digest(self.fingerprinter.bundle.files)
-        parts["the requirements"] = digest(self.fingerprinter.bundle.requirements)
-        return parts | self._dependencies
-
-
-def _invariant_hash(
-    settings: dict[str, str], code: CodeFingerprint, invariant: CodeFingerprint | None, run: str
-) -> str:
-    """Hash what `ignore_code_changes` does not ignore. `invariant` covers the roles outside _CHANGEABLE_ROLES."""
-    combining_parts = [code.parts.get(f"the {role}") for role in _COMBINING_ROLES]
-    if invariant is None:
-        return digest(settings, combining_parts)
-    if invariant.reuse_blockers:
-        return digest(settings, combining_parts, invariant.parts, run)
-    return digest(settings, combining_parts, invariant.parts)
-
-
-def _function_roles(stage: Stage, source: int) -> dict[str, object]:
-    """Return the functions that a stage's tasks use. A map task uses a built-in reducer, but no reduce function."""
-    if stage.is_reduce:
-        return {"reduce function": stage.functions.reduce}
-    functions = stage.functions.for_source(source)
-    return {
-        "map function": functions.map,
-        "combine function": combiner_of(functions),
-        "partition function": functions.partition,
-        "kind of reduce function": functions.reduce is not None,
-    }
-
-
-def _limit_parts(parts: dict[str, str]) -> dict[str, str]:
-    if len(parts) <= _PARTS_MAX:
-        return parts
-    items = sorted(parts.items())
-    return dict(items[:_PARTS_MAX]) | {"the code": digest(items[_PARTS_MAX:])}
-
-
-def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:
-    shuffle = stage.shuffle
-    fields = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
-    parts = {
-        "the place of the stage in the job": digest(fields),
-        "the number of writers": digest(stage.regroup_writers),
-        "the number of reducers": digest(shuffle.reducers),
-        "the partitioning": digest(shuffle.range_bounds, shuffle.sort_values),
-    }
-
-    if stage.reads_splits:
-        input_plan = plan.sources[source]
-        parts["an option of the input format"] = digest(describe_format(input_plan.format))
-        options = {name: value for name, value in asdict(input_plan).items() if name not in _INPUT_IGNORED}
-        parts |= {f"input.{name}": digest(value) for name, value in options.items()}
-
-    # Any stage may convert the new rows, and only reduce stages read the table.
-    if plan.merge_files:
-        target = load_format(plan.output.format).target
-        parts["the schema of the table"] = digest(replace(target, merged_version=None))
-        if stage.kind is TaskKind.REDUCE:
-            parts["the table"] = digest(plan.merge_files)
-
-    outputs = plan.outputs or {MAIN_OUTPUT: plan.output}
-    for name, output in outputs.items():
-        if stage.has_results and name in (stage.output, *plan.named_outputs):
-            format = describe_format(output.format)
-            # Only the commit uses this version, and other writers change it.
-            if hasattr(format.get("target"), "skipped_version"):
-                format = format | {"target": replace(format["target"], skipped_version=None)}
-            parts[f"an option of output {name}"] = digest(
-                format, output.extension, output.is_printed, bool(plan.outputs), output.schema
-            )
-    return parts
 
 
 # --- reusable tasks --------------------------------------------------------------------------------------------------
@@ -540,6 +361,26 @@ def with_reusable(
         earlier_code += [EarlierCode(name, job, tuple(partitions)) for job, partitions in outcome.earlier_code.items()]
     output = replace(plan.output, earlier_code=tuple(earlier_code))
     return replace(plan, resume=resume, output=output), matches
+
+
+def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", *, ignores_code: bool) -> None:
+    """Raise SpecError if another release ran last, and its finished tasks would run again. See `upgrades.py`."""
+    from jobrunner.engine.resume.matching import code_changes
+
+    last_run = max(run.run for run, _ in history.known_tasks())
+    stages_by_environment = defaultdict[str, set[str]](set)
+    for run, task in history.known_tasks():
+        if run.run == last_run:
+            stages_by_environment[task.record.environment].add(task.record.report.attempt.stage)
+
+    for id, stages in stages_by_environment.items():
+        environment = history.environments[id]
+        if not upgrades.is_of_other_release(environment):
+            continue
+        if environment[upgrades.ROWS_FORMAT] != upgrades.release_values()[upgrades.ROWS_FORMAT]:
+            raise SpecError(upgrades.refusal(environment, f"{upgrades.ROWS_FORMAT} changed"))
+        for change in code_changes(run_of(plan), history.runs[last_run], stages, ignores_code=ignores_code):
+            raise SpecError(upgrades.refusal(environment, change))
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:

@@ -49,6 +49,7 @@ from jobrunner.support.bytecode import (
     global_names,
     passed_globals,
 )
+from jobrunner.support.encoding.defaults import changed_fields
 from jobrunner.support.spec.params import Params
 
 # Larger values are not hashed again for each stage.
@@ -84,9 +85,13 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
 
 
 class JobFingerprinter:
-    """Computes the fingerprints of a job's stages, from its captured globals and its code bundle."""
+    """Computes the fingerprints of a job's stages, from its captured globals and its code bundle.
 
-    def __init__(self, snapshot: CapturedGlobals, bundle: Bundle) -> None:
+    If it `is_portable`, jobrunner's own objects count only by their names and by the options that were given to them.
+    """
+
+    def __init__(self, snapshot: CapturedGlobals, bundle: Bundle, *, is_portable: bool = True) -> None:
+        self.is_portable = is_portable
         self.snapshot = snapshot
         self.bundle = bundle
         self.statements = {
@@ -458,11 +463,13 @@ class _StageGlobals(CapturedGlobals):
         """Fingerprint a value. For a large one, reuse the fingerprint from the whole job's snapshot if possible."""
         job_value = self._job.snapshot._values.get(id(reached.value))
 
-        # Class numbers depend on other stages, and the state of loggers and compiled functions on the process.
+        # Class numbers depend on other stages, the state of loggers and compiled functions on the process, and the
+        # modules of our own classes on the release.
         classes = self._job.snapshot.class_numbers
         parts = job_value.code if job_value else []
         has_unstable_part = any(
-            id(part) in classes or _is_logger_class(part) or _package_of(part) == "numba" for part in parts
+            id(part) in classes or _is_logger_class(part) or _package_of(part) == "numba" or self._is_ours(part)
+            for part in parts
         )
         if job_value is None or job_value.size < _LARGE_BYTES or has_unstable_part:
             super()._read_value(reached)
@@ -475,6 +482,8 @@ class _StageGlobals(CapturedGlobals):
     def _represent_object(self, value: Any) -> Any:
         if id(value) in self.class_numbers:
             return "class", self._label(value)
+        if isinstance(value, type) and self._is_ours(value):
+            return "our class", value.__qualname__
 
         # Limits affect only timing, and are often lowered after a failure.
         if type(value) is CallLimits:
@@ -487,6 +496,12 @@ class _StageGlobals(CapturedGlobals):
             return "handle", value.__name__
         return super()._represent_object(value)
 
+    def _is_ours(self, code: object) -> bool:
+        """Return whether a class or function is jobrunner's own, and a later release may therefore move or edit it."""
+        # A wrapper has the `__module__` of the function that it wraps.
+        module = module_of_globals(code) if isinstance(code, FunctionType) else code
+        return self._job.is_portable and _package_of(module) == "jobrunner"
+
     def _is_job_ufunc(self, value: Any) -> bool:
         """Return True for a NumPy ufunc that Numba has compiled from the job's code. It reveals only its name."""
         if type(value).__name__ != "ufunc":
@@ -495,6 +510,10 @@ class _StageGlobals(CapturedGlobals):
         return any(isinstance(node, ast.FunctionDef) and node.name == value.__name__ for node in nodes)
 
     def _reduce(self, value: Any) -> list[Any]:
+        is_pickled_by_field = isinstance(value, msgspec.Struct) and type(value).__reduce__ is msgspec.Struct.__reduce__
+        if is_pickled_by_field and self._is_ours(type(value)):
+            return [type(value), dict(sorted(changed_fields(value).items()))]
+
         # Workers must not compare it like this, because their import may have compiled it with other globals.
         if _package_of(type(value)) == "numba" and hasattr(value, "_reduce_states"):
             return [type(value), _numba_definition(value)]
@@ -524,6 +543,8 @@ class _StageGlobals(CapturedGlobals):
         return internals
 
     def _represent_function(self, function: FunctionType) -> Any:
+        if self._is_ours(function):
+            return self._hash("our function", [function.__code__.co_qualname, *self._bound_values(function)])
         result = super()._represent_function(function)
         if self.is_library_object(function):
             return result
@@ -532,6 +553,12 @@ class _StageGlobals(CapturedGlobals):
         return self._hash(
             "function", [result, function.__qualname__, code.co_flags, code.co_posonlyargcount, annotations]
         )
+
+    def _bound_values(self, function: FunctionType) -> list[object]:
+        """Return what distinguishes the functions that one `def` statement creates."""
+        if self.is_library_object(function):
+            return []
+        return [function.__defaults__, function.__kwdefaults__, function.__closure__, vars(function)]
 
     def _label(self, cls: type) -> str:
         if id(cls) not in self._labels:

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+import jobrunner
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.functions.random_numbers import advance_generators
@@ -105,6 +106,7 @@ def pack_job(
         versions=versions,
         check_versions=job.check_versions,
         reuse_processes=job.keeps_processes,
+        release=jobrunner.__version__,
     )
     packed = _pack_with_values(job, bundle, snapshot, bytes_max=bytes_max)
     advance_generators(snapshot.values())

@@ -70,7 +70,7 @@ def lake(
     if store == "disk":
         yield Lake(kind, tmp_path)
         return
-    for name, value in request.getfixturevalue("seaweed_server").env.items():
+    for name, value in request.getfixturevalue("amazon_server").env.items():
         monkeypatch.setenv(name, value)
     s3fs.S3FileSystem.clear_instance_cache()
     yield Lake(kind, tmp_path, f"s3://test/{uuid.uuid4().hex}")

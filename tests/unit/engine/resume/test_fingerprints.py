@@ -166,7 +166,7 @@ def test_only_settings_that_affect_output_count(flow: Project) -> None:
     before = map_parts(flow)
     harmless = {"shuffle.compression": "zstd", "attempt.failures_max": 9, "input.bad_records_max": 5}
     assert map_parts(flow, harmless, queue="etl", slots_max=1) == before
-    assert map_parts(flow, {"input.encoding": "latin-1"})["input.encoding"] != before["input.encoding"]
+    assert map_parts(flow, {"input.encoding": "latin-1"}).keys() - before.keys() == {"input.encoding"}
     assert map_parts(flow, reducers=5)["the number of reducers"] != before["the number of reducers"]
 
 

@@ -17,7 +17,7 @@ import pytest
 import jobrunner as jr
 from jobrunner import Count, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, whole_split
 from jobrunner.engine.functions.user_function import BadResult
-from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints
+from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints
 from jobrunner.engine.runtime.async_calls import ITEMS_MAX, WINDOW_FACTOR
 from jobrunner.engine.runtime.user_code import original_error
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of

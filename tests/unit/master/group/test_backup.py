@@ -54,7 +54,7 @@ def test_backup_round_trips_and_corruption_is_rejected() -> None:
 def test_backup_from_newer_version_requires_upgrade() -> None:
     """If it were reported as corrupt, the operator might discard it."""
     data = encode_backup(Backup(ABOUT, b""))
-    with pytest.raises(LogTooNew, match="version 2"):
+    with pytest.raises(LogTooNew, match="format 2"):
         decode_backup(data[:8] + b"\x02" + data[9:], "f")
 
 

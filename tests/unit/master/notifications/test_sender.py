@@ -87,7 +87,7 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
 
     running = asyncio.create_task(
         NotificationSender(sinks, outbox=lambda: world.outbox, is_leader=lambda: world.leads, execute=world.execute,
-        record=world.record,
+        record=world.record, output_table=lambda job: "",
                      now=lambda: world.time).run()
     )  # fmt: skip
     try:

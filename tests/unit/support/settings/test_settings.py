@@ -119,7 +119,11 @@ def test_dumped_settings_round_trip(tmp_path: Path, edit: str) -> None:
         ("[raft]\nelection_ms = 'x'\n", ["raft.election_ms"]),
         ("[raft]\nelektion_ms = 1\n", ["elektion_ms", "raft"]),
         ("[[[", ["not TOML"]),
-        pytest.param(dump_toml(Settings()).replace("masters = 3", "masters = 9"), ["from 1 to 7"], id="edited"),
+        pytest.param(
+            dump_toml(Settings(), {"cluster": {"masters": 3}}).replace("masters = 3", "masters = 9"),
+            ["from 1 to 7"],
+            id="edited",
+        ),
     ],
 )
 def test_daemon_error_names_invalid_key(tmp_path: Path, text: str, words: list[str]) -> None:
