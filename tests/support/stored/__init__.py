@@ -1,0 +1,1 @@
+"""Earlier releases, samples of what they have stored, and the list of stored fields."""
