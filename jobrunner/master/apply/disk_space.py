@@ -71,8 +71,7 @@ def delete_input(state: MasterState, job: JobRecord, reader: StageRecord, partit
         # The reader had fetched its input before that was lost. A rerun with other rows would fail the job.
         for running in producer.attempts_of(partition):
             state.drop_attempt(running, EndCause.SUPERSEDED, "its only reader has finished")
-        producer.cancel_rerun(partition)
-        job.clear_retry_state(producer, partition)
+        job.finish_task(producer, partition, keeps_output=True)
 
     if (
         producer.owner[partition] in state.sessions.live

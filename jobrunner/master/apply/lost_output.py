@@ -408,8 +408,7 @@ def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partitio
 def _cancel_move(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     for running in stage.attempts_of(partition):
         state.drop_attempt(running, EndCause.LOST_INPUT, "the output that it was to copy is lost")
-    stage.cancel_rerun(partition)
-    job.clear_retry_state(stage, partition)
+    job.finish_task(stage, partition, keeps_output=True)
     job.version += 1
 
 

@@ -21,13 +21,7 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import ONE_SLOT, attempt_size_on, copy_size_on, task_resource_request
-from jobrunner.master.state.tasks import (
-    COMMIT_KINDS,
-    AssignedAttempt,
-    StageRecord,
-    TaskEvent,
-    TaskState,
-)
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskState
 from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import EdgeKind, JobError
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -351,9 +345,8 @@ def _finish(
         else:
             state.drop_attempt(running, EndCause.SUPERSEDED, f"attempt {item.attempt.attempt} has finished")
 
-    stage.transition(item.attempt.partition, TaskEvent.FINISHED)
+    job.finish_task(stage, item.attempt.partition)
     disk_space.delete_input(state, job, stage, item.attempt.partition)
-    job.clear_retry_state(stage, item.attempt.partition)
 
     job.add_attempt_event(item.attempt, state.at_ms, "done")
     job.version += 1

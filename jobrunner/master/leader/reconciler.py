@@ -4,8 +4,9 @@ Any instruction can be lost, so the difference is recomputed each time and corre
 instruction. `sent`, `stopped`, `discarded` and `forgotten` hold the sequence number of each Start, Stop, Discard and
 Forget that was sent.
 
-An attempt that waits for lost map output is stopped only if it cannot lend its slots to the tasks that recompute the
-output. That happens if those tasks need different resources, or if the worker is draining.
+An attempt that waits for lost map output is restarted if it cannot lend its slots to the tasks that recompute the
+output: if those tasks need different resources, or if the worker is draining. The reader of one task is restarted too,
+because it has fetched nothing that is worth keeping.
 """
 
 from collections.abc import Container
@@ -241,7 +242,6 @@ def _is_resumable(job: JobRecord | None) -> bool:
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     """Return whether a waiting attempt would block the map that it needs, or keep a draining worker from leaving."""
     job, stage = state.records_of(running.attempt)
-    # The reader of one task has fetched nothing that is worth keeping.
     may_wait = job.may_lend() and stage.index.inlet is None
     if may_wait and not state.sessions.is_draining(state.sessions.live[running.session]):
         return False

@@ -20,7 +20,7 @@ from jobrunner.master.state.job_lifecycle import (
     commit_task_due,
     next_phase,
 )
-from jobrunner.master.state.tasks import COMMIT_KINDS, PipelinedEdge, StageRecord, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, PipelinedEdge, StageRecord, TaskEvent, TaskState
 from jobrunner.protocol.balancing import PartitionSizes, choose_slices, shares_of, tasks_reading
 from jobrunner.protocol.client import (
     AttemptInfo,
@@ -341,8 +341,14 @@ class JobRecord(msgspec.Struct, dict=True):
         losses = len(self.losses_of(stage, partition))
         return losses > 0 and losses >= min(LOSSES_BEFORE_ISOLATION, self.submit.rules.losses_max - 1)
 
-    def clear_retry_state(self, stage: StageRecord, partition: int) -> None:
-        """Forget the increased memory and the worker losses of a task that is done. They affect its whole stage."""
+    def finish_task(self, stage: StageRecord, partition: int, *, keeps_output: bool = False) -> None:
+        """Mark a task without attempts as done. With `keeps_output`, a rerun is cancelled, so its old output counts."""
+        stage.transition(partition, TaskEvent.FINISHED)
+        if keeps_output:
+            stage.count_output(SessionId(stage.owner[partition]), 1)
+            stage.record_change(partition)
+
+        # The task's increased memory and its worker losses would go on affecting its whole stage.
         stage.memory.pop(partition, None)
         if not stage.has_increased_memory:
             self.enlarged_stages.pop(stage.spec.name, None)

@@ -320,7 +320,7 @@ class StageRecord(msgspec.Struct):
         if old_state == TaskState.DONE:
             self.done -= 1
         if event == TaskEvent.OUTPUT_LOST and self.owner[partition]:
-            self._count_output(SessionId(self.owner[partition]), -1)
+            self.count_output(SessionId(self.owner[partition]), -1)
         if new_state == TaskState.OPEN and old_state != TaskState.OPEN:
             heappush(self.reopened, partition)
         while self.reopened and self.state[self.reopened[0]] != TaskState.OPEN:
@@ -422,7 +422,7 @@ class StageRecord(msgspec.Struct):
         else:
             self.recorded += 1
         self.digest_sum = (self.digest_sum + digest) & DIGEST_MASK
-        self._count_output(owner, 1)
+        self.count_output(owner, 1)
         self.done_attempt[partition] = attempt
         self.done_token[partition] = token
         self.owner[partition] = owner
@@ -456,7 +456,7 @@ class StageRecord(msgspec.Struct):
             return None
         return sorted(set(self.index.changes[known_version - oldest_version : version - oldest_version]))
 
-    def _count_output(self, owner: SessionId, change: int) -> None:
+    def count_output(self, owner: SessionId, change: int) -> None:
         count = self.outputs.get(owner, 0) + change
         if count:
             self.outputs[owner] = count
@@ -504,16 +504,10 @@ class StageRecord(msgspec.Struct):
 
     def delete_output(self, partition: int) -> None:
         """Record that a finished task's output is on no worker any more. The task stays finished."""
-        self._count_output(SessionId(self.owner[partition]), -1)
-        self._count_output(DELETED, 1)
+        self.count_output(SessionId(self.owner[partition]), -1)
+        self.count_output(DELETED, 1)
         self.owner[partition] = DELETED
         self.index.add(DELETED, partition)
-        self.record_change(partition)
-
-    def cancel_rerun(self, partition: int) -> None:
-        """Mark a reopened task as done again, with its earlier output. It must have no running attempt."""
-        self.transition(partition, TaskEvent.FINISHED)
-        self._count_output(SessionId(self.owner[partition]), 1)
         self.record_change(partition)
 
     def needs_input(self, partition: int) -> bool:
