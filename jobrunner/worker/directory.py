@@ -22,7 +22,7 @@ import os
 import shutil
 import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -306,7 +306,7 @@ _RETRIED_PATHS_MAX = 1_000
 
 
 class Janitor:
-    """The background cleanup task. `running` returns the jobs whose logs must be kept."""
+    """The background cleanup task. See `prune_logs` for `running` and `has_ended`."""
 
     def __init__(
         self,
@@ -314,6 +314,7 @@ class Janitor:
         *,
         jobs_max: int,
         running: Callable[[], set[JobId]],
+        has_ended: Callable[[JobId], Awaitable[bool]],
         finished: Sequence[str] = (),
         limits: ResumeSection = ResumeSection(),
     ) -> None:
@@ -323,6 +324,7 @@ class Janitor:
         self._cluster_dir = cluster_dir
         self._jobs_max = jobs_max
         self._running = running
+        self._has_ended = has_ended
         self._paths: list[str] = []
         self._due = asyncio.Event()
 
@@ -360,16 +362,17 @@ class Janitor:
             for path in set(undeleted).difference(retried_paths):
                 logger.warning("cannot delete %s; retrying every %g s", path, _PERIOD_S)
             retried_paths = undeleted[:_RETRIED_PATHS_MAX]
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, JobrunnerError):
+                await asyncio.to_thread(self._prune_finished_work, is_due=should_prune)
                 # Do not prune logs for space while pending deletions will free some.
-                running = None if self._paths else self._running()
-                await asyncio.to_thread(self._prune, running, finished_work=should_prune)
+                await prune_logs(
+                    self._cluster_dir, self._jobs_max, self._running(), self._has_ended, makes_space=not self._paths
+                )
 
-    def _prune(self, running: set[JobId] | None, *, finished_work: bool) -> None:
+    def _prune_finished_work(self, *, is_due: bool) -> None:
         for root in self._finished_work_roots:
-            if finished_work or (os.path.isdir(root) and is_disk_nearly_full(root)):
+            if is_due or (os.path.isdir(root) and is_disk_nearly_full(root)):
                 prune(root, self._limits)
-        prune_logs(self._cluster_dir, self._jobs_max, running)
 
 
 def _remove_all(paths: list[str]) -> list[str]:

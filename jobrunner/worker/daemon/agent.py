@@ -207,6 +207,7 @@ class Agent:
             config.cluster_dir,
             jobs_max=jobs_max,
             running=self._artifacts.jobs,
+            has_ended=self._has_ended,
             finished=self._finished_work_roots,
             limits=self._settings.resume,
         )
@@ -771,6 +772,14 @@ class Agent:
         # publish cannot, because it fails once the directory is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
             self._spawn(self._repeat_clean_up(plan))
+
+    async def _has_ended(self, job: JobId) -> bool:
+        try:
+            status = await self._masters.call(GetJob(job), deadline_s=self._settings.probe_timeout_s)
+        except UnknownJob:
+            return True
+        assert isinstance(status, JobStatus)
+        return status.finished_at is not None
 
     def _delete_block(self, attempt: AttemptId, token: Token) -> None:
         paths = [block_file(str(self._blocks), attempt, token)]

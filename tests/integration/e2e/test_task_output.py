@@ -3,11 +3,14 @@
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 import jobrunner as jr
+from jobrunner.testing.local import wait_until
+from tests.support.clusters.crash_cluster import SETTINGS, cluster_for, entries
 
 WORD_COUNT = """
 import jobrunner as jr
@@ -70,3 +73,29 @@ def test_tasks_get_raised_and_lowered_log_levels(tmp_path: Path) -> None:
     lines = run_python(tmp_path, "levels.py").stderr.splitlines()
 
     assert [line.split()[-1] for line in lines if line.startswith("[")] == ["mine", "named"]
+
+
+def print_and_hold(flag: str) -> list[tuple[str, int]]:
+    print("still here", flush=True)
+    while not os.path.exists(flag):
+        jr.task().progress()
+        time.sleep(0.02)
+    return []
+
+
+def test_workers_prune_only_the_logs_of_ended_jobs(tmp_path: Path) -> None:
+    """Both workers use one directory for logs, but only one of them knows the long job."""
+    settings = SETTINGS | {"limits.jobs_kept_max": 1, "limits.jobs_running_max": 2}
+    flag = tmp_path / "go"
+    with cluster_for(tmp_path, settings, masters=1, workers=2, slots=1) as cluster:
+        jobs = cluster.directory / "jobs"
+        long_job = cluster.client.submit(jr.Job(map=print_and_hold), items=[str(flag)], output=tmp_path / "long")
+        wait_until(lambda: entries(jobs, f"{long_job.id}/logs/map/0/0/stdout"), what="the long job's log")
+
+        for number in range(4):
+            short_job = jr.Job(map=print_and_hold)
+            cluster.client.submit(short_job, items=[str(tmp_path)], output=tmp_path / str(number)).wait(120)
+        wait_until(lambda: len(entries(jobs, "*")) == 3, what="the deletion of old logs")
+        assert (jobs / long_job.id / "logs/map/0/0/stdout").read_text() == "still here\n"
+        flag.touch()
+        long_job.wait(120)

@@ -76,15 +76,24 @@ def test_log_is_read_in_chunks(tmp_path: Path) -> None:
 # --- files -----------------------------------------------------------------------------------------------------------
 
 
-def test_oldest_job_logs_are_pruned_first(tmp_path: Path) -> None:
+def jobs_after_pruning(cluster_dir: Path, jobs_max: int, *, here: str = "", elsewhere: str = "") -> str:
+    """Each letter is a job. Some run on the pruning worker, and some on others."""
+
+    async def has_ended(job: JobId) -> bool:
+        assert job not in here
+        return job not in elsewhere
+
+    asyncio.run(prune_logs(str(cluster_dir), jobs_max, set(map(JobId, here)), has_ended))
+    return "".join(sorted(os.listdir(cluster_dir / "jobs")))
+
+
+def test_logs_are_pruned_in_the_order_in_which_their_jobs_were_last_seen_running(tmp_path: Path) -> None:
     """Nothing else deletes them, so they would fill the disk."""
-    # No job has written logs yet.
-    prune_logs(str(tmp_path), 2)
-    for name in ("j-1", "j-2", "j-3"):
-        (tmp_path / "jobs" / name / "logs" / "map" / "0" / "0").mkdir(parents=True)
-        (tmp_path / "jobs" / name / "logs" / "map" / "0" / "0" / "stderr").write_text("x")
-    prune_logs(str(tmp_path), 2)
-    assert sorted(path.name for path in (tmp_path / "jobs").iterdir()) == ["j-2", "j-3"]
+    for began, job in enumerate("abcde"):
+        (tmp_path / "jobs" / job / "logs").mkdir(parents=True)
+        os.utime(tmp_path / "jobs" / job, (began, began))
+    assert jobs_after_pruning(tmp_path, 3, here="a", elsewhere="b") == "abde"
+    assert jobs_after_pruning(tmp_path, 3) == "abe"
 
 
 def test_leftovers_of_previous_agent_are_deleted_at_startup(tmp_path: Path) -> None:
@@ -390,8 +399,7 @@ def test_full_disk_costs_the_oldest_logs_of_finished_jobs(
             (tmp_path / "jobs" / job / stream).write_bytes(os.urandom(8_192))
     disk = {"f_frsize": 4_096, "f_blocks": 100, "f_bavail": 100, "f_files": 100, "f_favail": 100} | free
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(**disk))
-    prune_logs(str(tmp_path), 10, running={"a"})
-    assert sorted(os.listdir(tmp_path / "jobs")) == list(kept)
+    assert jobs_after_pruning(tmp_path, 10, here="a") == kept
 
 
 def test_message_larger_than_the_socket_buffer_arrives_whole() -> None:
