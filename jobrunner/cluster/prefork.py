@@ -7,21 +7,18 @@ on neither the job nor the settings, so they can run while the command line is p
 import contextlib
 import os
 import signal
-import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 
 import msgspec
 
+from jobrunner.engine.shipping.distributions import Installation, read_installation
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
-
-# Installing a package creates a file or directory with such a name.
-_PACKAGE_SUFFIXES = ("-info", ".pth", ".egg-link")
 
 
 class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,7 +27,7 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
     environment: dict[str, str]
     directory: tuple[str, int] | None  # The working directory, with its inode in case it is recreated.
     temporary_directory: str
-    packages: list[tuple[str, dict[str, int] | None]]  # The installation times for each entry of `sys.path`.
+    packages: Installation
     attributes: list[str]  # The user, umask, priority, resource limits and CPUs.
 
     @classmethod
@@ -43,20 +40,9 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
             environment=dict(os.environ),
             directory=directory,
             temporary_directory=tempfile.gettempdir(),
-            packages=[(entry, _installation_times(entry or ".")) for entry in map(str, sys.path)],
+            packages=read_installation(),
             attributes=portability.inherited_attributes(),
         )
-
-
-def _installation_times(path: str) -> dict[str, int] | None:
-    """Return when each package was installed. The directory's mtime is not used, since job outputs change it too."""
-    try:
-        if os.path.isfile(path):
-            return {path: os.stat(path).st_ctime_ns}
-        names = [name for name in os.listdir(path) if name.endswith(_PACKAGE_SUFFIXES)]
-        return {name: os.lstat(os.path.join(path, name)).st_ctime_ns for name in names}
-    except OSError:
-        return None
 
 
 class _PreforkedServer(msgspec.Struct, frozen=True):

@@ -28,14 +28,6 @@ class Import(NamedTuple):
     members: tuple[str, ...]
 
 
-class ImportOrder(NamedTuple):
-    """The modules that some code imports: all of them, and those before and after a statement with a side effect."""
-
-    all: frozenset[str]
-    before_effect: frozenset[str]
-    after_effect: frozenset[str]
-
-
 def nested_code(code: CodeType) -> list[CodeType]:
     """Return a code object and all code objects nested in it."""
     codes = [code]
@@ -99,11 +91,6 @@ def has_imports(code: CodeType) -> bool:
     return _IMPORT in code.co_code[::2]
 
 
-def changes_items(code: CodeType) -> bool:
-    """Return whether code assigns or deletes an item of any container. Ignore nested code."""
-    return any(step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR") for step in _instructions(code))
-
-
 def imports(code: CodeType, functions: Set[str]) -> Iterator[Import]:
     """Yield the import statements, and the calls of these `functions` with a module's name. Ignore nested code."""
     instructions = _instructions(code)
@@ -116,25 +103,6 @@ def imports(code: CodeType, functions: Set[str]) -> Iterator[Import]:
             is_name = function.opname.startswith("LOAD_") and function.opcode not in dis.hasconst
             if is_name and function.argval in functions and all(map(str.isidentifier, name.split("."))):
                 yield Import(0, name, ())
-
-
-@lru_cache(maxsize=4096)  # Each job asks about all of its modules and functions in turn.
-def imports_around_effects(code: CodeType) -> ImportOrder:
-    """Divide the imports at assignments to an attribute or an item, and at call statements. Ignore nested code."""
-    modules = list[str]()
-    effects = list[int]()  # For each, the number of imports that precede it.
-    for previous, step in pairwise(_instructions(code)):
-        is_call_statement = step.opname == "POP_TOP" and previous.opname.startswith("CALL")
-        if step.opcode == _IMPORT:
-            modules.append(step.argval)
-        elif step.opname in ("STORE_ATTR", "STORE_SUBSCR") or (
-            is_call_statement and "INTRINSIC" not in previous.opname
-        ):
-            effects.append(len(modules))
-
-    before = modules[: max(effects, default=0)]
-    after = modules[min(effects, default=len(modules)) :]
-    return ImportOrder(frozenset(modules), frozenset(before), frozenset(after))
 
 
 def lookups(code: CodeType, names: Set[str], namespace: Mapping[str, object]) -> Iterator[tuple[str, object]]:

@@ -11,7 +11,6 @@ repeats, incremental          the options `job_id` and `incremental`, which may 
 file_changes, fingerprints    which files `incremental` takes as new, renamed or changed
 source_tables                 what `incremental` reads from Delta and Iceberg tables
 job_keys, idle_runs           how a repeated job is recognized; the result of a run with nothing to do
-library_key                   which jobs may inherit the libraries that earlier ones have imported
 stored_listing                moves a long list of files out of the plan
 leftovers                     clean up after killed runs
 planning_lock                 one thread at a time plans a job or runs it inline

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.submission.input_division import divide_input
-from jobrunner.client.submission.library_key import library_key
 from jobrunner.client.submission.output_check import check_output
 from jobrunner.client.submission.output_choice import checked_as_load
 from jobrunner.client.submission.pipes import pipe_name
@@ -36,7 +35,6 @@ from jobrunner.engine.planner.build import BuiltJob, ShippedCode, build_job, bui
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision
-from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.packing.pickling import has_user_code, pack_job, snapshot_of
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import SOURCES_MAX
@@ -166,8 +164,7 @@ def _pack_code(
     bytes_max = settings.limits.job_bytes_max
     bundle = pack_job(request.graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=bytes_max)
     resumption.read_code(request.graph, snapshot, bundle)
-    key = library_key(request.graph, open_code(bundle), snapshot)
-    return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds(), library_key=key), False
+    return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds()), False
 
 
 def _for_delivery(plan: JobPlan, settings: Settings, spools: BlobSpools, *, is_local: bool) -> JobPlan:

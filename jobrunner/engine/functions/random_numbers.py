@@ -9,7 +9,6 @@ A seed set before submission therefore determines the random numbers of all task
 import copy
 import hashlib
 import importlib.util
-import pickle
 import random
 import struct
 import sys
@@ -175,26 +174,6 @@ def _non_global_generators(values: Iterable[Any]) -> Iterator[Any]:
             generator = value
         if is_random_generator(generator) and not global_generator_name(generator):
             yield generator
-
-
-def global_states() -> dict[str, bytes]:
-    """Return the state of each global generator whose module is imported."""
-    generators = {name: global_generator(name) for name in _MODULES if name in sys.modules}
-    return {
-        name: pickle.dumps(generator.initial_seed() if name == _TORCH else generator)
-        for name, generator in generators.items()
-    }
-
-
-def has_own_generator(values: Sequence[object]) -> bool:
-    """Return whether there is a generator among `values` that `seed_task` does not seed."""
-    # The bit generator of numpy's global RandomState is not a generator of its own.
-    numpy_global = global_generator(_NUMPY)._bit_generator if _NUMPY in sys.modules else None
-    examples = {type(value): value for value in values}
-    classes = {cls for cls, example in examples.items() if is_random_generator(example)}
-    return any(
-        type(value) in classes and value is not numpy_global and not global_generator_name(value) for value in values
-    )
 
 
 def adopt_generators(values: Iterable[object]) -> None:

@@ -94,7 +94,6 @@ class ShippedCode(msgspec.Struct, frozen=True):
     bundle: bytes  # Compressed.
     spools: "BlobSpools | None" = None  # The large blobs: shipped files, in-memory input and the content of pipes.
     seeds: tuple[int, ...] = ()  # For the global random number generators.
-    library_key: str = ""  # See `JobPlan`.
 
 
 class ShuffleParameters(msgspec.Struct, frozen=True):
@@ -169,7 +168,6 @@ def build_plan(
         sources=tuple(sources),
         code_bytes=len(code.bundle),
         has_requirements=bool(graph.requirements),
-        library_key=code.library_key,
         has_timeouts=graph.has_timeouts,
         large_blobs=large_blobs,
         given_reducers=request.options["reducers"],

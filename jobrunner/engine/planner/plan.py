@@ -254,7 +254,7 @@ class JobPlan(CommitPlan, frozen=True):
     storage: StorageSection = msgspec.field(default_factory=StorageSection)
     code_bytes: int = 0
     has_requirements: bool = False
-    library_key: str = ""  # If not empty, the job inherits the libraries that earlier jobs with this key have imported.
+    library_key: str = ""  # Ignored. The plans of release 0.1.0 have it.
     has_timeouts: bool = False  # Some function has `timeout=`.
     input_paths: tuple[InputPath, ...] = ()  # The input files grouped by directory, to track workers' access.
     # The large blobs that tasks read, by name. A worker stores them next to the plan.

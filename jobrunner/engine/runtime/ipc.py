@@ -3,11 +3,10 @@
 A frame is a 4-byte little-endian length followed by a msgpack struct. File descriptors are attached to the first byte
 of their frame, so frames and descriptors arrive in the same order.
 
-    agent ──► fork server:  AgentHello, StartForkServer, ImportLibraries, ImportModules, ForkSlot, KillChild, WarnChild
+    agent ──► fork server:  AgentHello, StartForkServer, ImportPandas, ImportModules, ForkSlot, KillChild, WarnChild
     agent ──► slot:         CallsGranted, InputLocated, InputMoved
                             and, on a separate socket, ExecuteAttempt
-    agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, LibrariesImported, ChildForked,
-                            ChildExited
+    agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, ChildForked, ChildExited
     agent ◄── slot:         ProgressMade, StoreDelayed, InputArriving, InputStalled, InputWanted, CallsWanted,
                             AttemptFinished
 
@@ -44,17 +43,6 @@ class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=Tr
     pass
 
 
-class Libraries(msgspec.Struct, frozen=True):
-    """Installed modules that a job has imported. See `worker/process/libraries.py`."""
-
-    modules: dict[str, str] = {}  # The file of each, in the order in which their imports have ended.
-    variables: dict[bytes, bytes | None] = {}  # The environment variables that were set or deleted in that process.
-
-
-def package_of(module: str) -> str:
-    return module.partition(".")[0]
-
-
 # --- agent to fork server --------------------------------------------------------------------------------------------
 
 
@@ -70,11 +58,9 @@ class StartForkServer(IpcMessage, frozen=True):
     child: int  # The number by which messages refer to the new process. It is not a pid.
 
 
-class ImportLibraries(IpcMessage, frozen=True):
-    """First message to a library server, which then forks the same children as the base fork server."""
+class ImportPandas(IpcMessage, frozen=True):
+    """First message to the pandas server, which then forks the fork servers of jobs. It exits if the import fails."""
 
-    libraries: Libraries
-    directory: str  # The worker directory.
     import_timeout_ms: int
 
 
@@ -85,7 +71,6 @@ class ImportModules(IpcMessage, frozen=True):
     plan: str  # Path of the plan.
     import_timeout_ms: int
     has_requirements: bool = False
-    library_key: str = ""  # See `JobPlan`.
 
 
 class ForkSlot(IpcMessage, frozen=True):
@@ -126,13 +111,6 @@ class ModulesImported(IpcMessage, frozen=True):
 
     threads: int
     open_files: int = 0
-    libraries: Libraries | None = None
-
-
-class LibrariesImported(IpcMessage, frozen=True):
-    """A library server is ready, unless it has refused some packages."""
-
-    refused: set[str]
 
 
 class ImportFailed(IpcMessage, frozen=True):
@@ -277,12 +255,12 @@ class AttemptFinished(IpcMessage, frozen=True):
     needs_new_process: bool = False
     needs_closing: bool = False  # The slot has a `close_slot()` to run, so it should be asked to exit, not killed.
     consecutive_failures: dict[str, int] = {}  # By function, the records that have failed since its last success.
-    libraries: Libraries | None = None  # What the attempt has imported.
+    has_pandas: bool = False  # The slot has imported or inherited pandas.
 
 
-ForkServerRequest = StartForkServer | ForkSlot | ImportLibraries | ImportModules
+ForkServerRequest = StartForkServer | ForkSlot | ImportPandas | ImportModules
 ToForkServer = AgentHello | ForkServerRequest | KillChild | WarnChild
-FromForkServer = InstallationBegun | ModulesImported | ImportFailed | LibrariesImported | ChildForked | ChildExited
+FromForkServer = InstallationBegun | ModulesImported | ImportFailed | ChildForked | ChildExited
 AttemptEvent = ProgressMade | StoreDelayed | InputArriving | InputStalled | InputWanted | CallsWanted | AttemptFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
 

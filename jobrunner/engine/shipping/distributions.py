@@ -20,6 +20,11 @@ if TYPE_CHECKING:
 
 _METADATA = re.compile(r"([^-]+)-([^-]+).*\.(?:dist|egg)-info")
 
+# Installing a package creates a file or directory with such a name.
+_PACKAGE_SUFFIXES = ("-info", ".pth", ".egg-link")
+
+Installation = list[tuple[str, dict[str, int] | None]]  # The installation times for each entry of `sys.path`.
+
 
 class Distribution(NamedTuple):
     version: str
@@ -52,6 +57,22 @@ def _distributions_in(directory: str, entries: str) -> dict[str, Distribution]:
     for match in filter(None, map(_METADATA.fullmatch, sorted(entries.split("/")))):
         found.setdefault(normalized(match[1]), Distribution(match[2], os.path.join(directory, match[0])))
     return found
+
+
+def read_installation() -> Installation:
+    """Return a value that changes whenever a package on sys.path is installed, reinstalled or removed."""
+    return [(entry, _installation_times(entry or ".")) for entry in map(str, sys.path)]
+
+
+def _installation_times(path: str) -> dict[str, int] | None:
+    """Return when each package was installed. The directory's mtime is not used, since job outputs change it too."""
+    try:
+        if os.path.isfile(path):
+            return {path: os.stat(path).st_ctime_ns}
+        names = [name for name in os.listdir(path) if name.endswith(_PACKAGE_SUFFIXES)]
+        return {name: os.lstat(os.path.join(path, name)).st_ctime_ns for name in names}
+    except OSError:
+        return None
 
 
 def versions_of(modules: Iterable[str]) -> dict[str, str]:

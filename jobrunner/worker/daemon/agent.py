@@ -403,7 +403,7 @@ class Agent:
         if not self._core.slots_max:
             for job in self._idle_jobs():
                 self._pool.forget(job)
-            self._pool.forget_all_libraries()
+            self._pool.forget_pandas()
         if message.wants_heartbeat:
             self._session.send_heartbeat()
 
@@ -569,9 +569,7 @@ class Agent:
             bytes_max=plan.attempt.log_bytes_max,
         )
         plan_file = blob_file(self._directory, start.plan)
-        request = ipc.ImportModules(
-            code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements, plan.library_key
-        )
+        request = ipc.ImportModules(code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements)
 
         self._importing[start.token] = job
         try:

@@ -4,7 +4,7 @@
                                                        ├─fork─► slots for commit tasks
                                                        ├─fork─► slots that import a job's modules themselves
                                                        ├─fork─► a job's fork server: imports its modules ─fork─► slots
-                                                       └─fork─► a library server (`libraries.py`) ─fork─► the same
+                                                       └─fork─► the pandas server ─fork─► a job's fork server ─► ...
 
 A fork server is single-threaded. It handles the agent's requests and reports child exits. When the agent exits, a fork
 server kills all its descendants and exits. When a fork server dies, its children are killed. User code never runs in
@@ -37,6 +37,7 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.process import processes
+from jobrunner.worker.process.pandas_server import InheritedPandas
 from jobrunner.worker.process.thread_pools import missing_thread_variables
 from jobrunner.worker.resources import MEMORY_SIGNAL
 
@@ -322,7 +323,6 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.engine.shipping.bundle import Bundle
     from jobrunner.engine.shipping.loading.restore import SavedJob
     from jobrunner.protocol.worker import MapOutputs, Winners
-    from jobrunner.worker.process.libraries import import_tracker
 
     # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
     pyarrow.set_cpu_count(1)
@@ -337,7 +337,6 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     pyarrow.compute.cast(table["value"], pyarrow.float64())
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners, Bundle, SavedJob):
         msgspec.msgpack.Decoder(kind)
-    import_tracker.reset()
     gc.freeze()
     # Tasks hold thousands of records at once. With the default thresholds, the collector would scan them many times.
     gc.set_threshold(5_000, 10, 50)
@@ -355,34 +354,41 @@ def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pi
         server.fork(request.child, main, fds, leaves_orphans=bool(request.imports))
 
 
-# --- a job's fork server, or a library server -------------------------------------------------------------------------
+# --- a job's fork server, or the pandas server ------------------------------------------------------------------------
 
 
-def _job_server_main(fds: list[int], agent_pid: int) -> None:
+def _job_server_main(fds: list[int], agent_pid: int, pandas: InheritedPandas | None = None) -> None:
     agent_fd, out, err = fds
     sock = socket.socket(fileno=agent_fd)
     take_stdio(out, err)
-    _serve_job(sock, agent_pid)
+    if pandas is not None:
+        pandas.begin_job()
+    _serve_job(sock, agent_pid, pandas)
 
 
-def _serve_job(sock: socket.socket, agent_pid: int, *received: ipc.ToForkServer) -> None:
+def _serve_job(
+    sock: socket.socket, agent_pid: int, pandas: InheritedPandas | None, *received: ipc.ToForkServer
+) -> None:
     processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
     open_stdio()
     code: JobCode | None = None
 
     def handle(server: ForkServer, request: ipc.ForkServerRequest) -> None:
-        nonlocal code
+        nonlocal code, pandas
         if isinstance(request, ipc.ImportModules):
-            code = _import_job(server.agent, request, restart=partial(_serve_job, sock, agent_pid, request))
+            code = _import_job(server.agent, request, pandas, partial(_serve_job, sock, agent_pid, None, request))
             server.keep_helpers()
-        elif isinstance(request, ipc.ImportLibraries):
-            _import_libraries(server.agent, request)
-        elif isinstance(request, ipc.ForkSlot) and not request.imports:
+        elif isinstance(request, ipc.ForkSlot):
             slot_fds = server.agent.take_fds(4)
             server.fork(request.child, lambda: _slot_main(request, slot_fds, code), slot_fds, leaves_orphans=True)
+        elif isinstance(request, ipc.ImportPandas):
+            _limit_time(request.import_timeout_ms / 1000)
+            pandas = InheritedPandas()
+            _limit_time(0)
         else:
-            _fork_from_base(server, request, agent_pid)
+            fds = server.agent.take_fds(3)
+            server.fork(request.child, lambda: _job_server_main(fds, agent_pid, pandas), fds, leaves_orphans=False)
 
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     agent.waiting += received
@@ -406,12 +412,14 @@ def _restarted_main(main: Callable[[], None]) -> None:
 
 
 def _import_job(
-    agent: ipc.MessageSocket[ipc.ToForkServer], request: ipc.ImportModules, restart: Callable[[], None]
+    agent: ipc.MessageSocket[ipc.ToForkServer],
+    request: ipc.ImportModules,
+    pandas: InheritedPandas | None,
+    restart: Callable[[], None],
 ) -> "JobCode | None":
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
     from jobrunner.engine.runtime.user_code import describe_failure
-    from jobrunner.worker.process.libraries import import_tracker
 
     result: ipc.ModulesImported | ipc.ImportFailed
     code = None
@@ -420,24 +428,16 @@ def _import_job(
             _enter_environment(request.code, restart=restart, on_install=partial(agent.send, ipc.InstallationBegun()))
         _limit_time(request.import_timeout_ms / 1000)
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(portability.thread_count(), code.open_files, import_tracker.take())
+        result = ipc.ModulesImported(portability.thread_count(), code.open_files)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
     _limit_time(0)
     flush_stdio()
+    if pandas is not None:
+        pandas.check_modules()
     agent.send(result)
     return code
-
-
-def _import_libraries(agent: ipc.MessageSocket[ipc.ToForkServer], request: ipc.ImportLibraries) -> None:
-    from jobrunner.worker.process.libraries import import_libraries
-
-    _limit_time(request.import_timeout_ms / 1000)
-    refused = import_libraries(request.libraries, request.directory)
-    _limit_time(0)
-    flush_stdio()
-    agent.send(ipc.LibrariesImported(refused))
 
 
 def _limit_time(seconds: float) -> None:

@@ -1,7 +1,7 @@
 """Supervision of the agent's child processes: forking, messaging, killing and exit detection.
 
     base fork server ─┬─► spare fork server ─► a job's fork server ─► slots of the job
-                      ├─► a program's library servers, each forked from the last ─► a job's fork server ─► ...
+                      ├─► the pandas server (`pandas_server.py`) ─► a job's fork server ─► slots of the job
                       └─► slots for commit tasks
 
 The spare fork server is forked in advance, so that a new job does not have to wait for a fork.
@@ -21,6 +21,7 @@ from typing import Protocol
 import msgspec
 
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.shipping.distributions import Installation, read_installation
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.ids import JobId
 from jobrunner.support.system import portability
@@ -28,6 +29,7 @@ from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 from jobrunner.worker.logs.capture import AttemptLog
 from jobrunner.worker.process.child_io import AttemptSocket, ChildLink, ChildOutput, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
+from jobrunner.worker.process.pandas_server import OWN_IMPORT_SIGNAL
 
 logger = logging.getLogger(__name__)
 
@@ -36,12 +38,6 @@ _CLOSE_TIMEOUT_S = 30.0  # A slot whose `close_slot()` takes longer is killed.
 
 # Delay before forking a new spare server, to leave the CPU to the job that just started.
 _SPARE_DELAY_S = 0.05
-
-# Libraries are kept for this many values of `JobPlan.library_key`, and for this long after the start of the last job.
-_LIBRARY_KEYS_MAX = 4
-_LIBRARIES_KEPT_S = 300.0
-
-_LIBRARY_SERVERS_MAX = 16  # For each key. Each job that has imported something new adds one.
 
 
 class PoolEvents(Protocol):
@@ -69,6 +65,7 @@ class ForkServerState(Enum):
     IMPORTING = 1
     READY = 2  # Slots can be forked from it.
     UNUSABLE = 3  # The import failed or left threads or open files, or the platform cannot fork safely.
+    PANDAS = 4  # A pandas server, which has no job of its own.
 
 
 class _SlotChild(msgspec.Struct, eq=False):
@@ -99,46 +96,10 @@ class _ForkServerChild(msgspec.Struct, eq=False):
     output: ChildOutput
     state: ForkServerState = ForkServerState.SPARE
     job: "_LoadedCode | None" = None
-    libraries: "_SharedLibraries | None" = None  # Set for a library server.
 
     def close(self) -> None:
         self.link.close()
         self.output.close()
-
-
-class _SharedLibraries(msgspec.Struct, eq=False):
-    """The libraries that the jobs with one key have imported. See `libraries.py`."""
-
-    server: _ForkServerChild | None = None  # The latest one that is ready.
-    wanted: dict[str, str] = {}  # The modules that no server has yet, with their files.
-    requested: dict[str, str] = {}  # The modules that a server is importing.
-    variables: dict[bytes, bytes | None] = {}
-    refused: set[str] = set()  # Packages.
-    starts: int = 0
-    imported: asyncio.Event = msgspec.field(default_factory=asyncio.Event)  # Set when the last request has ended.
-    expiry: asyncio.TimerHandle | None = None
-
-    def begin_import(self) -> ipc.Libraries | None:
-        """Return what a new server should import, if one is due."""
-        allowed = {name: file for name, file in self.wanted.items() if ipc.package_of(name) not in self.refused}
-        if self.requested or not allowed or self.starts == _LIBRARY_SERVERS_MAX:
-            return None
-
-        self.requested = allowed
-        self.wanted = {}
-        self.starts += 1
-        self.imported.clear()
-        return ipc.Libraries(allowed, self.variables)
-
-    def end_import(self, server: _ForkServerChild, refused: set[str]) -> None:
-        server.state = ForkServerState.UNUSABLE if refused else ForkServerState.READY
-        if refused:
-            self.refused |= refused
-            self.wanted = self.requested | self.wanted
-        else:
-            self.server = server
-        self.requested = {}
-        self.imported.set()
 
 
 class _LoadedCode(msgspec.Struct, eq=False):
@@ -162,7 +123,8 @@ class Pool:
         self._last_child_id = 0
         self._slots: dict[int, _SlotChild] = {}  # By slot number.
         self._job_code: dict[JobId, _LoadedCode] = {}
-        self._libraries: dict[str, _SharedLibraries] = {}  # By key. The most recently used comes last.
+        self._pandas_installation: Installation | None = None  # Set once a task has imported pandas.
+        self._pandas_server: _ForkServerChild | None = None
         self._spare_server: _ForkServerChild | None = None
         self._spare_server_timer: asyncio.TimerHandle | None = None
         self._closing = False
@@ -177,14 +139,11 @@ class Pool:
 
     async def import_modules(self, owner: JobId, request: ipc.ImportModules, log: AttemptLog) -> None:
         """Wait until the job's modules are imported. Raises ImportFailure, in which case the next call retries."""
-        if owner not in self._job_code and request.library_key and portability.CAN_FORK_USER_CODE:
-            await self._import_libraries(request, log)
-
         code = self._job_code.get(owner)
         if code is None:
             code = self._job_code[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
             code.imported.add_done_callback(_ignore_failure)
-            self._import_in_fork_server(code, lambda: log)
+            self._import_in_fork_server(code, lambda: log, self._parent_for(request))
         await asyncio.shield(code.imported)
 
     def forget(self, owner: JobId) -> None:
@@ -237,10 +196,11 @@ class Pool:
         """Return the jobs that have processes, oldest first."""
         return list(self._job_code)
 
-    def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
+    def _import_in_fork_server(
+        self, job: _LoadedCode, make_log: MakeLog, parent: ChildLink[ipc.FromForkServer]
+    ) -> None:
         if job.fork_server is not None:
             return
-        parent = self._parent_for(job.request)
         if parent is self._base and self._spare_server is not None:
             job.fork_server = self._spare_server
             self._spare_server = None
@@ -257,18 +217,12 @@ class Pool:
         if isinstance(message, ipc.ChildForked | ipc.ChildExited):
             self._on_child_message(message)
             return
-        if isinstance(message, ipc.LibrariesImported):
-            assert server.libraries is not None
-            server.libraries.end_import(server, message.refused)
-            self._stop_unused_library_servers()
-            return
         assert server.job is not None
         if isinstance(message, ipc.InstallationBegun):
             server.job.installing_since = time.monotonic()
             return
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
-            self._note_libraries(server.job.owner, message.libraries)
             if message.threads <= 1 and not message.open_files and portability.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
             elif portability.CAN_FORK_USER_CODE:
@@ -293,56 +247,33 @@ class Pool:
             if self._job_code.get(job.owner) is job:
                 self.forget(job.owner)
 
-    # --- libraries ---------------------------------------------------------------------------------------------------
-
-    async def _import_libraries(self, request: ipc.ImportModules, log: AttemptLog) -> None:
-        """Wait until a server has the libraries that earlier jobs with this key have imported, or has refused them."""
-        key = request.library_key
-        shared = self._libraries.pop(key, _SharedLibraries())
-        self._libraries[key] = shared
-        if shared.expiry is not None:
-            shared.expiry.cancel()
-        shared.expiry = asyncio.get_running_loop().call_later(_LIBRARIES_KEPT_S, self._forget_libraries, key)
-        if len(self._libraries) > _LIBRARY_KEYS_MAX:
-            self._forget_libraries(next(iter(self._libraries)))
-
-        if libraries := shared.begin_import():
-            server = self._start_fork_server(self._parent_for(request))
-            server.state = ForkServerState.IMPORTING
-            server.libraries = shared
-            server.output.switch_log(lambda: log)
-            worker_directory = os.path.dirname(os.path.dirname(request.code))
-            server.link.send(ipc.ImportLibraries(libraries, worker_directory, request.import_timeout_ms))
-        if shared.requested:
-            await shared.imported.wait()
-
-    def _note_libraries(self, owner: JobId | None, libraries: ipc.Libraries | None) -> None:
-        code = self._job_code.get(owner) if owner else None
-        if libraries and code and (shared := self._libraries.get(code.request.library_key)):
-            shared.wanted |= libraries.modules
-            shared.variables |= libraries.variables
+    # --- pandas ------------------------------------------------------------------------------------------------------
 
     def _parent_for(self, request: ipc.ImportModules) -> ChildLink[ipc.FromForkServer]:
-        """Return the fork server that has the most libraries for a job."""
-        shared = self._libraries.get(request.library_key)
-        return shared.server.link if shared and shared.server else self._base
+        """Return the pandas server if a new job may inherit pandas, and else the base fork server."""
+        if self._pandas_installation is not None and self._pandas_installation != read_installation():
+            self.forget_pandas()
+        if self._pandas_installation is None or request.has_requirements or not portability.CAN_FORK_USER_CODE:
+            return self._base
 
-    def forget_all_libraries(self) -> None:
-        self._libraries.clear()
-        self._stop_unused_library_servers()
+        if self._pandas_server is None:
+            self._pandas_server = self._start_fork_server(self._base)
+            self._pandas_server.state = ForkServerState.PANDAS
+            self._pandas_server.link.send(ipc.ImportPandas(request.import_timeout_ms))
+        return self._pandas_server.link
 
-    def _forget_libraries(self, key: str) -> None:
-        self._libraries.pop(key, None)
-        self._stop_unused_library_servers()
+    def forget_pandas(self) -> None:
+        self._pandas_installation = None
+        self._pandas_server = None
+        self._stop_old_pandas_servers()
 
-    def _stop_unused_library_servers(self) -> None:
-        """Stop those that have no children, and from which no job would be forked."""
-        needed = {child.parent for child in self._children.values()}
-        needed.update(shared.server.link for shared in self._libraries.values() if shared.server)
-        servers = [child for child in self._children.values() if isinstance(child, _ForkServerChild)]
-        for server in servers:
-            if server.libraries and server.link not in needed and server.state is not ForkServerState.IMPORTING:
-                server.link.finish()
+    def _stop_old_pandas_servers(self) -> None:
+        """Stop those that are forgotten, unless a job's processes would die with them."""
+        parents = {child.parent for child in self._children.values()}
+        for child in self._children.values():
+            is_pandas_server = isinstance(child, _ForkServerChild) and child.state is ForkServerState.PANDAS
+            if is_pandas_server and child is not self._pandas_server and child.link not in parents:
+                child.link.finish()
 
     # --- forks -------------------------------------------------------------------------------------------------------
 
@@ -393,8 +324,8 @@ class Pool:
             slot = self._fork_slot(number, code.fork_server.link)
         else:
             # Later slots may be able to fork from it.
-            self._import_in_fork_server(code, code.log.tail_only)
-            slot = self._fork_slot(number, self._parent_for(code.request), imports=code.request)
+            self._import_in_fork_server(code, code.log.tail_only, self._base)
+            slot = self._fork_slot(number, self._base, imports=code.request)
         slot.owner = owner
         self._slots[number] = slot
         if not slot.parent.open:
@@ -450,7 +381,8 @@ class Pool:
         if isinstance(message, ipc.AttemptFinished):
             slot.needs_closing = message.needs_closing
             slot.output.drain()
-            self._note_libraries(slot.owner, message.libraries)
+            if message.has_pandas and self._pandas_installation is None:
+                self._pandas_installation = read_installation()
         self._events.on_attempt_event(slot.number, message)
 
     # --- exits -------------------------------------------------------------------------------------------------------
@@ -464,10 +396,9 @@ class Pool:
             del self._children[message.child]
             if isinstance(child, _ForkServerChild):
                 self._on_fork_server_exited(child, message)
+                self._stop_old_pandas_servers()
             else:
                 self._on_slot_exited(child, message)
-            if child.parent is not self._base:
-                self._stop_unused_library_servers()
         elif isinstance(child, _SlotChild):
             child.pid = message.pid
 
@@ -479,23 +410,22 @@ class Pool:
         server.link.drain()
         tail = server.output.tail()
         server.close()
-        if server.job is not None:
-            server.job.fork_server = None
-            self._fail_import(server.job, _import_failure(exit_, tail))
-        if server.libraries is not None:
-            self._on_library_server_exited(server, server.libraries)
+        if (job := server.job) is not None:
+            job.fork_server = None
+            needs_own_pandas = exit_.signal == OWN_IMPORT_SIGNAL and server.parent is not self._base
+            if needs_own_pandas and self._job_code.get(job.owner) is job:
+                self._import_in_fork_server(job, lambda: job.log, self._base)
+                self._report_exits_of(server.link, "the job needs its own import of pandas", EndCause.PREEMPTED)
+            else:
+                self._fail_import(job, _import_failure(exit_, tail))
         self._report_exits_of(server.link, "its fork server was killed")
 
-    def _on_library_server_exited(self, server: _ForkServerChild, shared: _SharedLibraries) -> None:
-        if server.state is ForkServerState.IMPORTING:
-            shared.end_import(server, set(map(ipc.package_of, shared.requested)))
-        if shared.server is server:
-            shared.server = None
-
-        # Its children have died with it. That is not their jobs' fault.
+        # The children of a pandas server have died with it, or were never forked. That is not their jobs' fault.
         for child in list(self._children.values()):
             if isinstance(child, _ForkServerChild) and child.parent is server.link:
-                self._on_child_message(ipc.ChildExited(child.child, 1, 0, "its library server was killed"))
+                self._on_child_message(ipc.ChildExited(child.child, 0, OWN_IMPORT_SIGNAL))
+        if self._pandas_server is server:
+            self.forget_pandas()
 
     def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
         if exit_.error:
@@ -512,12 +442,14 @@ class Pool:
             text = f"the process exited with status {exit_.status} before the attempt was finished"
             self._report_exit(slot, EndCause.EXITED, text, is_crash=True)
 
-    def _report_exits_of(self, parent: ChildLink[ipc.FromForkServer], message: str) -> None:
+    def _report_exits_of(
+        self, parent: ChildLink[ipc.FromForkServer], message: str, cause: EndCause = EndCause.SIGNAL
+    ) -> None:
         """Report the exits of all slots of a dead fork server, which can no longer do so itself."""
         for slot in list(self._slots.values()):
             if slot.parent is parent:
                 self._children.pop(slot.child, None)
-                self._report_exit(slot, EndCause.SIGNAL, message)
+                self._report_exit(slot, cause, message)
 
     def _report_exit(self, slot: _SlotChild, cause: EndCause, message: str, *, is_crash: bool = False) -> None:
         """Deliver a slot's pending messages to the agent, then report its exit."""

@@ -63,7 +63,6 @@ from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
-from jobrunner.worker.process.libraries import import_tracker
 from jobrunner.worker.process.processes import keep_freed_memory, return_freed_memory
 from jobrunner.worker.process.thread_pools import limit_polars_threads, resize_thread_pools
 from jobrunner.worker.resources import (
@@ -123,9 +122,8 @@ class SlotProcess:
                 report = msgspec.structs.replace(ended.report, traffic=attempt_traffic)
                 ended = msgspec.structs.replace(ended, report=report)
             flush_stdio()
-            # A library may depend on the variables that a task with its own resources gets.
-            libraries = None if run.gpus or self._threads > 1 else import_tracker.take()
-            self._agent.send(msgspec.structs.replace(ended, needs_closing=self._needs_closing, libraries=libraries))
+            has_pandas = "pandas" in sys.modules
+            self._agent.send(msgspec.structs.replace(ended, needs_closing=self._needs_closing, has_pandas=has_pandas))
             is_last = isinstance(ended.report, AttemptFailure) or ended.needs_new_process
             if is_last and not self._needs_closing:
                 # Discard late rate limit grants for cancelled calls.

@@ -73,12 +73,3 @@ def test_returns_only_none() -> None:
         assert bytecode.returns_only_none(code_of(body)), body
     for value in ("1", "'None'", "row", "row or None", "row if self else None"):
         assert not bytecode.returns_only_none(code_of(f"yield 1; return {value}")), value
-
-
-def test_imports_around_effects() -> None:
-    for effect in ("a.b = 1", "a[0] = 1", "a.use(1)", "a.use(b=1)", "a.use(*row)"):
-        found = bytecode.imports_around_effects(code_of(f"import a\n{effect}\nfrom b.c import d"))
-        assert found == ({"a", "b.c"}, {"a"}, {"b.c"}), effect
-
-    top_level = compile("from a import *\nimport b.c as d\ne = d.f()\ndef g(): e.h = 1\nimport i", "", "exec")
-    assert bytecode.imports_around_effects(top_level) == ({"a", "b.c", "i"}, set(), set())

@@ -72,7 +72,7 @@ def pack_job(
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = dependencies.local
     # A module that writes a table at its top level would write it again whenever a worker imports it.
-    refuse_table_writes([module for module in modules if runs_top_level(module, snapshot)], imported)
+    refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported)
 
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules())
@@ -168,7 +168,7 @@ class _ForeignCodeFinder(pickle.Pickler):
         return NotImplemented
 
 
-def runs_top_level(module: ModuleSource, snapshot: CapturedGlobals) -> bool:
+def _runs_top_level(module: ModuleSource, snapshot: CapturedGlobals) -> bool:
     """Return False for a module that starts empty on workers, because its top level submits the job."""
     saved = snapshot.modules.get(module.name)
     return saved is None or saved.is_importable
