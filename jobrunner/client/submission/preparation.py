@@ -206,7 +206,7 @@ def _locations(urls: Sequence[str], format: InputFormat) -> Iterable[str]:
     if isinstance(source, QuerySource):
         return source.shown_urls(urls)
     # A table has the name that its writer reports, so that a catalog can connect the two jobs.
-    return [table.location for table in source.provenance(urls).latest_versions()] or urls
+    return [table.location() for table in source.provenance(urls).tables] or urls
 
 
 def _log_plan_warnings(request: JobRequest, plan: JobPlan) -> None:

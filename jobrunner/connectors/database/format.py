@@ -95,16 +95,16 @@ class Database(msgspec.Struct, InputFormat, DatabaseFormat, frozen=True):
             if getattr(self, option):
                 raise SpecError(f"output_format: Database({option}=...) is only for input")
 
-    def table_url(self, text: str) -> str:
+    def _resolved_url(self, text: str) -> str:
         address = parse_address(self.url)
         table = named_table(self, text)
         if address.kind == "sqlite":
-            return _table_url(address.url, TableName("", table.name))
+            return _url_of(address.url, TableName("", table.name))
         # It imports the driver.
         from jobrunner.connectors.database.postgresql import locate
 
         with database_errors(address, f"find {table}"):
-            return _table_url(*locate(address, table))
+            return _url_of(*locate(address, table))
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         return self._new_table_output().stored_schema(schema)
@@ -135,7 +135,7 @@ class SqlSource(QuerySource):
         return ()
 
     def shown_urls(self, urls: Sequence[str]) -> Iterable[str]:
-        return map(self.format.table_url, urls) if self.format.query is None else [self.format.url]
+        return map(self.format._resolved_url, urls) if self.format.query is None else [self.format.url]
 
     def provenance(self, urls: Sequence[str]) -> Provenance:
         relations = tuple((self.format.url, relation.sql) for relation in input_relations(self.format, urls))
@@ -225,10 +225,10 @@ def input_relations(format: Database, urls: Sequence[str]) -> list[Relation]:
 
 def output_url(format: Database, text: str) -> str:
     """Return the URL that identifies a table in locks, reports and `gc`, given a run's `output`."""
-    return _table_url(format.url, named_table(format, text))
+    return _url_of(format.url, named_table(format, text))
 
 
-def _table_url(database: str, table: TableName) -> str:
+def _url_of(database: str, table: TableName) -> str:
     return f"{database}#{quote(str(table), safe='')}"
 
 

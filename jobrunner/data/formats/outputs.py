@@ -363,7 +363,7 @@ class DatabaseFormat(TransactionalFormat):
 
     __slots__ = ()
 
-    def table_url(self, text: str) -> str:
+    def _resolved_url(self, text: str) -> str:
         """Return `DATABASE_URL#TABLE` for a run's `input` or `output`, with all defaults resolved. Raises SpecError."""
         raise NotImplementedError
 

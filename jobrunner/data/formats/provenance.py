@@ -18,6 +18,9 @@ class VersionedTable(Protocol):
     def latest(self) -> TableVersion | None:
         """Return None if the table does not exist. Raises SpecError."""
 
+    def location(self) -> str:
+        """Return where the table is stored, without a request if its name tells. Raises SpecError."""
+
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     """The description of one or more inputs. It stays in the submitter.

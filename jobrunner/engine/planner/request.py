@@ -43,7 +43,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     def output_table(self) -> str:
         """Return the full URL of the output if it is a table in a database, or else "". Raises SpecError."""
         format = self.graph.output_format
-        return format.table_url(self.output) if isinstance(format, DatabaseFormat) else ""
+        return format._resolved_url(self.output) if isinstance(format, DatabaseFormat) else ""
 
     @property
     def params(self) -> "Params":

@@ -86,8 +86,8 @@ def test_unchanged_table_is_not_searched_for_the_mark(proxy: Proxy, url: str) ->
     jr.from_arrow(SALES).write_delta(url, inline=True)
     requests = record(proxy)
     jr.from_arrow(SALES).write_delta(url, mode="append", inline=True)
-    # Each load reads it twice.
-    assert count(requests, r"^GET .*_delta_log/0+\.json") <= 4
+    # Each load reads it twice. One more read finds that no transaction can expire.
+    assert count(requests, r"^GET .*_delta_log/0+\.json") <= 5
 
 
 @pytest.mark.extended

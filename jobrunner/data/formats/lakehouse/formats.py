@@ -150,6 +150,10 @@ class InputTable(msgspec.Struct, frozen=True):
         with table_errors("read", self.address):
             return planned_snapshot(self.address)
 
+    def location(self) -> str:
+        snapshot = self.latest() if isinstance(self.address.sink, CatalogTableSink) else None
+        return self.address.name if snapshot is None else snapshot.location
+
 
 class TableSource(DataSource):
     """The source of a table format. A subclass implements `scan` and `read_split`.
