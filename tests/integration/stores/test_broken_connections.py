@@ -18,6 +18,7 @@ from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.support.backoff import Backoff
 from tests.support.stores.azure import new_azure_clients
 from tests.support.stores.gcs_server import gcs_endpoint
+from tests.support.stores.hdfs_server import Handler as NameNode
 from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.proxy import CUT, DROPPED, Fault, Handler, Matches, Proxy, proxy_before
 from tests.support.stores.web_server import web_server
@@ -134,3 +135,22 @@ def test_interrupted_write_to_webhdfs_is_repeated_with_its_step(site: Site, cont
     cut = site.proxy.inject(lost_answer, lambda request: content in request.body)
     jr.from_items(ROWS).write_json(f"{site.url}/out", mappers=1)
     assert cut and list(jr.open_output(f"{site.url}/out")) == ROWS
+
+
+def test_read_from_webhdfs_is_repeated_after_a_restart_of_the_name_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The DataNode's idle connection to the NameNode is then closed, and it answers 403 once."""
+    failures = ['End of File Exception between local host is: "d1/10.0.0.1"; destination host is: "n1":8020;']
+    open_file = NameNode._open
+
+    def open_or_fail(*arguments: object) -> object:
+        if failures:
+            raise OSError(failures.pop())
+        return open_file(*arguments)
+
+    with webhdfs() as (endpoint, tree):
+        tree.make("/in")
+        with tree.write("/in/a.csv") as file:
+            file.write(CSV)
+        monkeypatch.setattr(NameNode, "_open", open_or_fail)
+        assert jr.read_csv(endpoint.replace("http", "webhdfs") + "/in/").collect(**ONE_ATTEMPT) == ROWS
+    assert not failures
