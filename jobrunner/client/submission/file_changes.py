@@ -181,6 +181,7 @@ class FileChanges:
             return
 
         moved_logs = _numbered_logs(self._moves)
+        recorded_logs = _numbered_logs(self._entries)
         for log, listed in _numbered_logs(self._files).items():
             absent = {origin: number for origin, number in absent_logs[log].items() if self._has_left(origin)}
             shifts = {listed.get(self._moves[origin], number) - number for origin, number in moved_logs[log].items()}
@@ -190,7 +191,8 @@ class FileChanges:
             if shifts and min(shifts) > 0:
                 for origin, number in absent.items():
                     successors = (key for key in listed if key in self.new and listed[key] - number in shifts)
-                    self._rotate(origin, to=next(successors, None))
+                    is_stale = self._is_older_than_later_numbers(origin, recorded_logs[log])
+                    self._rotate(origin, to=None if is_stale else next(successors, None))
             elif replaced and self._is_later_rotation(sorted(listed, key=listed.__getitem__), loaded=absent):
                 logger.warning("input: rotation has deleted all loaded files of %s, and maybe some unloaded ones", log)
                 for origin in absent:
@@ -198,6 +200,14 @@ class FileChanges:
             elif replaced:
                 for key in (listed.keys() & self.new.keys()) - absent.keys():
                     self._mark_changed(key, f"it may be a rotated copy of {min(replaced)}")
+
+    def _is_older_than_later_numbers(self, key: str, numbers: Mapping[str, int]) -> bool:
+        """Return whether a log was recorded under an outdated number, because a copy had not replaced it yet.
+
+        Rotation has then not moved it by as much as the others, and the file in that place is another day.
+        """
+        later = (self._entries[other] for other, number in numbers.items() if number > numbers[key])
+        return any(version and version.mtime_ns > self._absent[key].mtime_ns for version in later)
 
     def _rotate(self, origin: str, *, to: str | None) -> None:
         version = self._absent[origin]

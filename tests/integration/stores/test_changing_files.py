@@ -175,6 +175,19 @@ def test_load_during_a_copy_doubles_nothing(landing: Landing, kept: int, copied:
     assert landing.load() == landing.written
 
 
+@pytest.mark.parametrize(("missed", "copied"), [(missed, copied) for missed in (2, 5, 10) for copied in range(14)])
+@pytest.mark.ci_cases("10-12")
+def test_load_during_a_late_copy_blocks_no_later_load(landing: Landing, missed: int, copied: int) -> None:
+    """The files that the copy has not reached are recorded under numbers that have long belonged to other days."""
+    for nights, count_copied in ((14, None), (missed, copied), (2, None)):
+        for _ in range(nights):
+            landing.rotate_on_server()
+        landing.copy_from_server(kept=14, copied=count_copied)
+        with suppress(SpecError):
+            landing.load()
+    assert landing.load() == landing.written
+
+
 @pytest.mark.parametrize("command", ["cp -p log.1 log.2", "gzip -k log.1 && mv log.1.gz log.2.gz"])
 def test_first_load_refuses_two_names_of_one_log(landing: Landing, command: str) -> None:
     landing.append("log.1")
