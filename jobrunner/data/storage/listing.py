@@ -13,6 +13,7 @@ form a complete dataset.
 
 from __future__ import annotations
 
+import errno
 import glob
 import os
 import re
@@ -45,6 +46,7 @@ from jobrunner.data.storage.object_store import Info, find_files, is_denial, ret
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.planning_cache import cached_for_planning
 from jobrunner.data.storage.remote_tree import RemoteTree
+from jobrunner.data.storage.temporary import RESULT_PREFIX
 from jobrunner.data.storage.urls import (
     canonical_url,
     is_local,
@@ -276,6 +278,11 @@ def refuse_inputs(problems: list[str]) -> None:
     if not problems:
         return
     shown = first_few(problems, PROBLEMS_SHOWN_MAX, "; ")
+    if RESULT_PREFIX in shown and os.strerror(errno.ENOENT) in shown:
+        shown += (
+            "; the files of materialize() are deleted once the process that called it no longer refers to the dataset, "
+            "so keep it in a variable there until other processes have finished with it"
+        )
     raise SpecError(f"input: {shown}", problems=problems)
 
 

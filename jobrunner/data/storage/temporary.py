@@ -21,13 +21,15 @@ from jobrunner.data.storage.urls import is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
-_OUTPUT_SUFFIX = re.compile(r"/jobrunner-result-(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{16}/out\Z")
+RESULT_PREFIX = "jobrunner-result-"  # Starts the name of the directory of a temporary output, also of a local one.
+
+_OUTPUT_SUFFIX = re.compile(rf"/{RESULT_PREFIX}(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{{16}}/out\Z")
 _CLUSTER_CHARS = 12
 _RENEWALS_PER_TTL = 6
 
 
 def new_temporary_url(root: str, cluster_id: str, now_ms: int) -> str:
-    return f"{root.rstrip('/')}/jobrunner-result-{cluster_id[:_CLUSTER_CHARS]}-{now_ms}-{secrets.token_hex(8)}/out"
+    return f"{root.rstrip('/')}/{RESULT_PREFIX}{cluster_id[:_CLUSTER_CHARS]}-{now_ms}-{secrets.token_hex(8)}/out"
 
 
 def temporary_name(url: str) -> str:

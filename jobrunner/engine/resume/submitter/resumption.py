@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.storage.temporary import temporary_name
+from jobrunner.data.storage.temporary import RESULT_PREFIX, temporary_name
 from jobrunner.data.storage.urls import (
     canonical_url,
     is_local,
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _REASONS_MAX = 3
-_TEMPORARY_OUTPUT = "jobrunner-result-"
 
 
 class ClusterStores(msgspec.Struct, frozen=True):
@@ -68,7 +67,7 @@ class ClusterStores(msgspec.Struct, frozen=True):
 
 def scope_for(user: str, output: str, job_name: str) -> str:
     """Return the prefix of a run's lineages. A temporary output has a new path each time, so the job's name is used."""
-    local_prefix = os.path.join(os.path.realpath(tempfile.gettempdir()), _TEMPORARY_OUTPUT)
+    local_prefix = os.path.join(os.path.realpath(tempfile.gettempdir()), RESULT_PREFIX)
     if output.startswith(local_prefix) or temporary_name(output):
         output = f"the result of {job_name} in {os.getcwd()!a}"
     return scope_of(user, output)
