@@ -24,6 +24,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     WORD_DIGITS,
     array_of_units,
     decimal_words,
+    floats_of,
     nearest_floats,
     scale_of,
     to_common_scale,
@@ -76,6 +77,11 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if left.type == right.type or not families & _INTEGER_BACKED:
         return _compare_directly(symbol, left, right)
 
+    # A decimal with places becomes a float, as in arithmetic. Otherwise the 19.99 of a CSV file would be less than the
+    # 19.99 of a database. This precedes the rules for constants, since a column may have only one row.
+    if Family.FLOAT in families and max(scale_of(left.type), scale_of(right.type)) > 0:
+        return _compare_directly(symbol, _to_float64(left), _to_float64(right))
+
     if len(right) == 1:
         return _compare_with_constant(symbol, left, _exact_value(right))
     if len(left) == 1:
@@ -94,6 +100,11 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
         first, second = to_common_scale(to_exact(left), to_exact(right))
     valid = both_valid(first.valid, second.valid, length)
     return array_of(_OPERATORS[symbol](first.units, second.units), pa.bool_(), valid)
+
+
+def _to_float64(numbers: pa.Array) -> pa.Array:
+    values, valid = floats_of(numbers)
+    return array_of(values, pa.float64(), valid)
 
 
 def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
@@ -170,16 +181,15 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
 
 
 def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
-    """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
+    """Compare whole numbers with floats. Rounding keeps the order, so only ties need an exact check."""
     numbers = to_exact(exact)
     nearest = nearest_floats(numbers)
     float_values = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):
         results = _OPERATORS[symbol](nearest, float_values)
-    if numbers.scale or numbers.bound > FLOAT_INTEGER_MAX:
+    if numbers.bound > FLOAT_INTEGER_MAX:
         for row in np.flatnonzero(nearest == float_values).tolist():
-            numerator, denominator = float(float_values[row]).as_integer_ratio()
-            results[row] = _OPERATORS[symbol](int(numbers.units[row]) * denominator, numerator * 10**numbers.scale)
+            results[row] = _OPERATORS[symbol](int(numbers.units[row]), int(float_values[row]))
     return array_of(results, pa.bool_(), both_valid(numbers.valid, validity(floats), len(exact)))
 
 

@@ -30,13 +30,20 @@ def adapt_constant(value: object, other_types: Collection[pa.DataType]) -> objec
 
 
 def round_for_comparison(value: object, data_type: pa.DataType) -> object:
-    """Round a float constant to the float type that it is compared with, unless it is beyond that type's range."""
+    """Round a fractional constant to the float type that it is compared with, unless it is beyond that type's range."""
     data_type = value_type(data_type)
-    if not isinstance(value, float) or not pa.types.is_floating(data_type):
+    if not is_fractional(value) or not pa.types.is_floating(data_type):
         return value
     with np.errstate(over="ignore"):
         rounded = float(numpy_type(data_type).type(value))
     return rounded if math.isfinite(rounded) else value
+
+
+def is_fractional(value: object) -> bool:
+    """Return True for a float, and for a decimal that is written with places."""
+    if isinstance(value, Decimal):
+        return value.is_finite() and int(value.as_tuple().exponent) < 0
+    return isinstance(value, float)
 
 
 def constant_array(value: object) -> pa.Array:

@@ -21,7 +21,7 @@ from jobrunner.dataset.expressions import casts
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Numbers, repeated, take_rows, to_plain
 from jobrunner.dataset.expressions.casts import to_float64
-from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, round_for_comparison
+from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, is_fractional, round_for_comparison
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult, RowError
 from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array
 from jobrunner.dataset.expressions.functions import FUNCTIONS, Case, Invocation, OperandForm, suggest_names, type_error
@@ -262,12 +262,11 @@ class Evaluator:
                 check_type(operand.type)
 
         operands = [operand if isinstance(operand, DeferredArray) else to_plain(operand) for operand in inputs]
-        floats = {
-            position: node.value
-            for position, node in enumerate(call.operands)
-            if isinstance(node, Literal) and isinstance(node.value, float)
-        }
-        for position, written in floats.items():
+        literals = {position: node.value for position, node in enumerate(call.operands) if isinstance(node, Literal)}
+        floats = {position for position, value in literals.items() if isinstance(value, float)}
+        for position, written in literals.items():
+            if not is_fractional(written):
+                continue
             other_types = [operand.type for other, operand in enumerate(operands) if other not in floats]
             value = adapt_constant(written, other_types)
             if call.name in COMPARISONS:

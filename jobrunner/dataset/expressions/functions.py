@@ -36,7 +36,7 @@ from jobrunner.dataset.expressions import (
 )
 from jobrunner.dataset.expressions.arrays import Numbers, convert_or_null, is_true, repeated, take_rows, to_plain
 from jobrunner.dataset.expressions.calls import call_for_columns, call_for_rows
-from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, round_for_comparison
+from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, is_fractional, round_for_comparison
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import Operand
 from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
@@ -120,7 +120,7 @@ def _json_decode(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> 
 def _list_contains(invocation: Invocation, array: pa.Array, item: pa.Array) -> pa.Array:
     # A float constant means the same as in `==`, also beside decimals and float32.
     written = invocation.call.operands[1]
-    if isinstance(written, Literal) and isinstance(written.value, float):
+    if isinstance(written, Literal) and is_fractional(written.value):
         item_type = nested.as_list_array(array).type.value_type
         value = round_for_comparison(adapt_constant(written.value, [item_type]), item_type)
         item = constant_array(value)[: len(item)]
@@ -209,7 +209,7 @@ def _polars(invocation: Invocation, *arrays: pa.Array) -> pa.Array:
 def _is_in(invocation: Invocation, array: pa.Array, *, other: Sequence[object]) -> pa.Array:
     values = to_plain(array)
     if array.type not in invocation.cache:
-        constants = [round_for_comparison(value, array.type) if type(value) is float else value for value in other]
+        constants = [value if type(value) is int else round_for_comparison(value, array.type) for value in other]
         invocation.cache[array.type] = comparisons.make_value_set(constants, values.type)
     return invocation.cache[array.type].test(values)
 

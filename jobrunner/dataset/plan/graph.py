@@ -624,5 +624,14 @@ def fingerprint(value: object) -> Hashable:
     return stream.getvalue()
 
 
+def float_key_message(field: object, decimal_type: str = "decimal(P, S)") -> str:
+    """Explain why a key of floats is not matched with decimals. `field` has the floats, or is None for a function."""
+    name = "the key" if field is None else f"the key {field!r}"
+    fix = "cast() one side"
+    if isinstance(field, str):
+        fix += f', or read a text file with types={{"{field}": "{decimal_type}"}}'
+    return f"{name} is a float on one side and a decimal on the other, so 19.99 would not match 19.99; {fix}"
+
+
 def summary(node: Node) -> str:
     return ", ".join(f"{step.call.method}({step.call.arguments})" for step in topological(node))

@@ -25,6 +25,7 @@ from jobrunner.dataset.plan.graph import (
     Projection,
     describe_clashes,
     expression_of,
+    float_key_message,
     struct_fields,
 )
 from jobrunner.dataset.plan.lineage import Lineage, RowSchema
@@ -300,10 +301,19 @@ def _check_shared_keys(spec: JoinSpec, left: RowSchema, right: RowSchema) -> Non
             raise SpecError(f"right side: there is no column {name!r}, only {names:.500}; name its key with right_on=")
 
 
+def _check_floats_beside_decimals(field: object, own_type: pa.DataType, other_type: pa.DataType) -> None:
+    own, other = map(arrow_types.value_type, (own_type, other_type))
+    if pa.types.is_floating(own) and pa.types.is_decimal(other) and other.scale > 0:
+        raise SpecError(float_key_message(field, f"decimal({other.precision}, {other.scale})"))
+
+
 def _check_key_families(spec: JoinSpec, left: RowSchema, right: RowSchema) -> None:
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
         left_type = type_of(left_field, left)
         right_type = type_of(right_field, right)
+        _check_floats_beside_decimals(left_field, left_type, right_type)
+        _check_floats_beside_decimals(right_field, right_type, left_type)
+
         families = (_family_name(left_type), _family_name(right_type))
         if None in families or families[0] == families[1]:
             continue

@@ -124,7 +124,7 @@ def is_table(result: object) -> bool:
 def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> Iterator[bytes]:
     """Yield the pickled records of a group, a few at a time.
 
-    Raises NonRetryableError if their keys mix text and numbers.
+    Raises NonRetryableError if their keys cannot be ordered.
     """
     seen_bits = set[int]()
     while chunk := list(islice(values, _CHUNK_RECORDS)):
@@ -132,5 +132,5 @@ def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> 
         if not seen_bits.issuperset(bits):
             seen_bits.update(bits)
             if len(seen_bits) > 1:
-                check_families("map_groups", order, families_in(seen_bits, order))
+                check_families("map_groups", order, families_in(seen_bits))
         yield b"".join(pickles)

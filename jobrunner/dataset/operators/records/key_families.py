@@ -1,15 +1,17 @@
 """Finding keys that cannot match or be sorted together, such as text and numbers, among records without a schema."""
 
-from collections.abc import Iterator, Sequence
-from datetime import datetime, time, timedelta
-from functools import lru_cache
-from itertools import product, zip_longest
-from numbers import Number
-from operator import attrgetter
+from collections import defaultdict
+from collections.abc import Iterator, Sequence, Set
+from datetime import time, timedelta
+from decimal import Decimal
+from functools import lru_cache, reduce
+from itertools import count, zip_longest
+from numbers import Number, Rational, Real
+from operator import attrgetter, or_
 from types import NoneType
 from typing import Any
 
-from jobrunner.dataset.plan.graph import JoinSpec, Key
+from jobrunner.dataset.plan.graph import JoinSpec, Key, float_key_message
 from jobrunner.support.dates import Standard
 from jobrunner.support.errors import NonRetryableError
 
@@ -19,11 +21,25 @@ KeyFamily = tuple[int, str]
 _NAIVE = "a datetime without a time zone"
 _AWARE = "a datetime with a time zone"
 _FAMILY_NAMES: dict[type, str] = {
-    str: "text", bytes: "bytes", Number: "a number", Standard.date: "a date", time: "a time of day",
-    timedelta: "a duration",
+    str: "text", bytes: "bytes", Number: "a number", Standard.datetime: _NAIVE, Standard.date: "a date",
+    time: "a time of day", timedelta: "a duration", tuple: "a tuple",
 }  # fmt: skip
 _FAMILY_BY_CLASS_NAME = {"datetime64": _NAIVE, "timedelta64": _FAMILY_NAMES[timedelta], "UUID": "a UUID"}
 _OTHER = "other"
+
+_TEXT_AND_NUMBERS = frozenset({_FAMILY_NAMES[str], _FAMILY_NAMES[Number]})
+
+# Python's parsers return mixtures of these, so a mixture is no choice of the user's.
+_TIMES = frozenset({_NAIVE, _AWARE, _FAMILY_NAMES[Standard.date]})
+
+# These numbers also have the family "a number". They sort together, but the float 19.99 equals no decimal 19.99.
+_FLOAT = "a float"
+_DECIMAL = "a decimal with places"
+_SUBFAMILIES = frozenset({_FLOAT, _DECIMAL})
+
+# The order of the bits in `family_bits`. Map output has them, so a new family comes last.
+_BIT_FAMILIES = (_AWARE, "a UUID", *_FAMILY_NAMES.values())
+_BITS_PER_PART = 12
 
 
 def families_of(keys: Sequence[Any], position: int = -1) -> set[KeyFamily]:
@@ -34,40 +50,59 @@ def families_of(keys: Sequence[Any], position: int = -1) -> set[KeyFamily]:
         values: Sequence[Any] = keys if len(classes) == 1 else [key for key in keys if type(key) is kind]
         if issubclass(kind, tuple) and position < 0:
             families.update(*(families_of(field, index) for index, field in enumerate(zip_longest(*values))))
-        elif issubclass(kind, datetime):
-            zone_classes = set(map(type, map(attrgetter("tzinfo"), values)))
-            families.update((position, _NAIVE if zone is NoneType else _AWARE) for zone in zone_classes)
         else:
-            families.add((position, _family_of(values[0])))
+            families.update((position, family) for family in _families_of_class(kind, values))
     return families
 
 
-def _family_of(value: object) -> str:
-    """Return a value's type family, such as "a number". Only values of the same family can be equal."""
-    if type(value).__name__ in _FAMILY_BY_CLASS_NAME:
-        return _FAMILY_BY_CLASS_NAME[type(value).__name__]
+def _families_of_class(kind: type, values: Sequence[Any]) -> Iterator[str]:
+    zone_classes = set(map(type, map(attrgetter("tzinfo"), values))) if hasattr(kind, "tzinfo") else {NoneType}
+    for zone_class in zone_classes:
+        yield _family_of(kind, has_zone=zone_class is not NoneType)
+
+    if issubclass(kind, Real) and not issubclass(kind, Rational):
+        yield _FLOAT
+    if issubclass(kind, Decimal) and any(value.is_finite() and value.as_tuple().exponent < 0 for value in values):
+        yield _DECIMAL
+
+
+def _family_of(kind: type, *, has_zone: bool) -> str:
+    """Return a type family, such as "a number". Only values of the same family can be equal, or be ordered."""
+    if kind.__name__ in _FAMILY_BY_CLASS_NAME:
+        return _FAMILY_BY_CLASS_NAME[kind.__name__]
     for base, name in _FAMILY_NAMES.items():
-        if isinstance(value, base):
-            return name
+        if issubclass(kind, base):
+            return _AWARE if has_zone and name == _NAIVE else name
     return _OTHER
 
 
 def family_bits(key: object) -> int:
-    """Return two bits for each part of a key, which say whether it is text and whether it is a number."""
-    parts = key if isinstance(key, tuple) else (key,)
-    return _bits_of_classes(tuple(map(type, parts)))
+    """Return the families of a key as one bit for each of its parts, which is cheap to send with every record."""
+    if not isinstance(key, tuple):
+        return _bit_of(key, -1)
+    return sum(map(_bit_of, key, count()))
+
+
+def _bit_of(value: object, position: int) -> int:
+    kind: type = type(value)
+    return _bit_of_class(kind, position, getattr(value, "tzinfo", None) is not None)
 
 
 @lru_cache(maxsize=256)
-def _bits_of_classes(classes: tuple[type, ...]) -> int:
-    return sum(issubclass(kind, base) << bit for bit, (kind, base) in enumerate(product(classes, (str, Number))))
+def _bit_of_class(kind: type, position: int, has_zone: bool) -> int:
+    family = _family_of(kind, has_zone=has_zone)
+    if family == _OTHER:
+        return 0
+    # The lowest bits stay clear, because they have another meaning in the map output of release 0.1.0.
+    first_bit = (position + 2) * _BITS_PER_PART
+    return 1 << (first_bit + _BIT_FAMILIES.index(family))
 
 
-def families_in(all_bits: set[int], key: Key) -> set[KeyFamily]:
+def families_in(all_bits: set[int]) -> set[KeyFamily]:
     """Return the families in results of `family_bits`."""
-    indexes = range(len(key.fields)) if key.is_tuple else [-1]
-    families = product(indexes, (_FAMILY_NAMES[str], _FAMILY_NAMES[Number]))
-    return {family for bit, family in enumerate(families) if any(bits >> bit & 1 for bits in all_bits)}
+    bits = reduce(or_, all_bits)
+    places = (divmod(bit, _BITS_PER_PART) for bit in range(_BITS_PER_PART, bits.bit_length()) if bits >> bit & 1)
+    return {(part - 2, _BIT_FAMILIES[family]) for part, family in places}
 
 
 def type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) -> Iterator[tuple[str, str, bool]]:
@@ -86,11 +121,23 @@ def type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) -> 
         on_right = {family for position, family in right if position == index}
         if on_left and _OTHER not in on_right:
             may_match = _OTHER in on_left or not on_left.isdisjoint(on_right)
-            yield f"family {index}", _family_mismatch_message(spec, index, on_right), may_match
-    # A key field must not mix strings and numbers. A task of a broadcast join may see only one of the two on the left,
-    # so the types of both sides are checked together.
-    for message in _mixed_key_errors(spec.name, (spec.left, left), (spec.right, right)):
-        yield "mixed", message, False
+            yield f"family {index}", _family_mismatch_message(spec, index, on_right - _SUBFAMILIES), may_match
+        for floats, decimals, key in ((on_left, on_right, spec.left), (on_right, on_left, spec.right)):
+            if _FLOAT in floats and _DECIMAL in decimals:
+                yield "floats", f"{spec.name}: {float_key_message(_field_at(key, index))}", False
+
+    # A task of a broadcast join may see only one family on the left, so both sides are checked together.
+    for index, families in _mixtures(left | right):
+        fields = (_field_at(key, index) for key in (spec.left, spec.right))
+        field = next((field for field in fields if field is not None), None)
+        if field is not None and families >= _TEXT_AND_NUMBERS:
+            yield "mixed", _mixture_message(spec.name, field, _TEXT_AND_NUMBERS), False
+        elif len(families & _TIMES) > 1 and {(index, family) for family in families} & left & right:
+            yield "mixed", _mixture_message(spec.name, field, families & _TIMES), False
+        elif len(families & _TIMES) > 1:
+            # Unlike the mismatch above, this one stands even if other tasks find matches.
+            on_right = {family for position, family in right if position == index}
+            yield "mixed", _family_mismatch_message(spec, index, on_right), False
 
 
 def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> str:
@@ -109,18 +156,39 @@ def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> 
     return f"{spec.name}: {problem}; {fix}"
 
 
-def _mixed_key_errors(method: str, *sides: tuple[Key, set[KeyFamily]]) -> Iterator[str]:
-    """Yield an error message for each field or expression of a key that has both text and numbers."""
-    fields = {}
-    for key, families in sides:
-        for index, family in families:
-            if key.fields and key.is_tuple == (index >= 0) and key.fields[index] is not None:
-                fields[index, family] = key.fields[index]
-    for index, family in sorted(fields):
-        if family == _FAMILY_NAMES[str] and (index, _FAMILY_NAMES[Number]) in fields:
-            yield f"{method}: the key {fields[index, family]!r} has both text and numbers; convert it with cast()"
+def _field_at(key: Key, index: int) -> object:
+    """Return the field or expression that gives a key's value at a position, or None if a function does."""
+    if key.fields and key.is_tuple == (index >= 0):
+        return key.fields[index]
+    return None
+
+
+def _mixtures(families: set[KeyFamily]) -> list[tuple[int, set[str]]]:
+    """Return each position of a key that has several known families."""
+    by_position = defaultdict[int, set[str]](set)
+    for index, family in families:
+        if family != _OTHER and family not in _SUBFAMILIES:
+            by_position[index].add(family)
+    return [(index, names) for index, names in sorted(by_position.items()) if len(names) > 1]
+
+
+def _mixture_message(method: str, field: object, families: Set[str]) -> str:
+    name = "the key" if field is None else f"the key {field!r}"
+    fix = "convert it with map()" if field is None or families <= _TIMES else "convert it with cast()"
+    if families == _TEXT_AND_NUMBERS:
+        return f"{method}: {name} has both text and numbers; {fix}"
+    return f"{method}: {name} is sometimes {' and sometimes '.join(sorted(families))}; {fix}"
 
 
 def check_families(method: str, key: Key, families: set[KeyFamily]) -> None:
-    for message in _mixed_key_errors(method, (key, families)):
-        raise NonRetryableError(message)
+    """Raise NonRetryableError if Python could not order the values of a sort key."""
+    scalars = {family for index, family in families if index < 0} - _SUBFAMILIES
+    if scalars and any(index >= 0 for index, _ in families):
+        raise NonRetryableError(_mixture_message(method, _field_at(key, -1), {*scalars, _FAMILY_NAMES[tuple]}))
+
+    for index, mixture in _mixtures(families):
+        field = _field_at(key, index)
+        # In a function's (0, 5) and (1, "five"), the first part decides, so Python never compares the second.
+        may_be_tagged = field is None and index > 0 and not mixture <= _TIMES
+        if not may_be_tagged:
+            raise NonRetryableError(_mixture_message(method, field, mixture))

@@ -233,7 +233,7 @@ def _key_columns(records: pa.Array, key: Key) -> list[pa.Array]:
 
 
 class MergeSummaries(Operator, frozen=True):
-    """Store one summary for each input. Fail if a field of `order` has both text and numbers."""
+    """Store one summary for each input. Fail if the values of `order` cannot be ordered."""
 
     edge_counts: tuple[int, ...]  # The number of parent stages that make up each input.
     order: Key | None = None

@@ -22,6 +22,7 @@ import pytest
 import jobrunner as jr
 from jobrunner import Expression, lit, when
 from jobrunner.data.columns.arrow import python_values
+from jobrunner.dataset.expressions.constants import is_fractional
 from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type, to_float64
 from jobrunner.dataset.expressions.functions import can_fail
 from jobrunner.engine.functions.context import Task
@@ -125,6 +126,9 @@ def test_arithmetic_is_exact_or_names_first_failing_row(operation: Any) -> None:
 def compared(operation: Any, left: Any, right: Any) -> bool | None:
     if left is None or right is None:
         return None
+    # Beside a float, a decimal with places becomes one.
+    if any(isinstance(each, float) for each in (left, right)):
+        left, right = (float(each) if is_fractional(each) else each for each in (left, right))
     return operation(*(Fraction(each) if isinstance(each, Decimal) else each for each in (left, right)))
 
 
@@ -157,8 +161,8 @@ def test_constants_compare_exactly(column: pa.Array) -> None:
         meaning = constant
         if pa.types.is_decimal(column.type) and isinstance(constant, float) and math.isfinite(constant):
             meaning = Decimal(repr(constant))
-        if column.type == pa.float32() and constant == 0.1:
-            meaning = column[0].as_py()
+        if column.type == pa.float32() and is_fractional(constant) and abs(constant) < 10:
+            meaning = pa.scalar(float(constant), pa.float32()).as_py()
 
         expressions = [operation(A, constant) for operation in COMPARISONS] + [A.is_in([constant]), lit(constant) > A]
         results = Evaluator(expressions).evaluate(pa.record_batch([column], ["a"]))
