@@ -58,7 +58,8 @@ def _repeat_cell(samples: Samples, *, side: str, fault: str) -> str:
 
 def _alternatives(texts: list[str]) -> str:
     """Show all results of the rounds, because a median would hide a rare loss."""
-    return " or ".join(dict.fromkeys(texts))
+    # A side skips only the faults that it cannot have.
+    return " or ".join(dict.fromkeys(texts)) or "no worker process"
 
 
 def _describe(view: View) -> str:

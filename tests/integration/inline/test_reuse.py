@@ -1194,3 +1194,11 @@ def test_only_variables_that_were_looked_up_are_compared(
     assert project.resume().reused == (NO_MAPS if is_compared else ALL_MAPS)
     journals = list(project.home.rglob(f"*{records.JOURNAL}"))
     assert journals and not any(b"hunter2" in journal.read_bytes() for journal in journals)
+
+
+@pytest.mark.parametrize("mappers", [1, 3])
+def test_resume_without_work_suggests_more_tasks_if_there_is_one(
+    project: Project, mappers: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    project.plan(resume=True, mappers=mappers)
+    assert ("mappers= divides it" in caplog.text) == (mappers == 1)

@@ -257,6 +257,9 @@ class Resumption:
             plan = self._resumed_plan(plan, self._code, self._history)
         elif self._is_resuming:
             logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
+            if len(plan.splits) == 1:
+                advice = f"one task reads all the input, so a kill loses all its work; {option('mappers')} divides it"
+                logger.warning("resume: %s", advice)
             if self._advice:
                 logger.warning("resume: %s", self._advice)
 
