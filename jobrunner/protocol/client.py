@@ -92,7 +92,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     is_side: bool = False  # A side stage runs no function. It writes the output rows that its parent has stored.
     balancing: BalancingRule | None = None  # How to coalesce or split partitions. None: reduce N reads partition N.
     resources: ResourceRequest = ResourceRequest()  # What each task requests.
-    is_expensive: bool = False  # Its calls are slow or paid for, so its output is deleted last.
+    is_expensive: bool = False  # Its calls are slow or paid for, or it loads a model.
 
     @property
     def reads_splits(self) -> bool:

@@ -85,7 +85,9 @@ class ScaleWorkers(Message, frozen=True):
     slots: list[tuple[SessionId, Natural]]
     planned_slots: Natural  # The slot count that the leader should report in response to GetSlots.
     shortages: list[Shortage]
-    unavailable: frozenset[SlotKind] = frozenset()  # Tasks should stop waiting for these, and avoid fewer places.
+    # Tasks should stop waiting for these, and avoid fewer places. A kind that avoids no place cannot be kept on
+    # standby, so a model that needs it should not overlap with other stages.
+    unavailable: frozenset[SlotKind] = frozenset()
 
 
 class WorkerUsage(Value, frozen=True, array_like=True):

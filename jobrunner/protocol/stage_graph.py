@@ -5,6 +5,7 @@ no search recurses.
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
+from functools import cached_property
 
 from jobrunner.protocol.client import EDGES_MAX, Edge, EdgeKind, StageSpec
 from jobrunner.protocol.values import (
@@ -27,6 +28,7 @@ class StageGraph:
         self.final_stages = [stage.name for stage in stages if stage.final]
         self.split_count = sum(stage.tasks for stage in stages if stage.reads_splits)
         self.requests = frozenset(stage.resources for stage in stages)
+        self.models = [stage.name for stage in stages if _may_hold_model(stage)]
         self._positions = {stage.name: position for position, stage in enumerate(stages)}
 
         # The reader and the kind of each outgoing edge.
@@ -45,6 +47,31 @@ class StageGraph:
             found |= readers
         return sorted(found, key=self._positions.__getitem__)
 
+    @cached_property
+    def readers_in_turn(self) -> list[StageName]:
+        """The readers that must not overlap their producers, because a model would be loaded again and again."""
+        # For each stage, bit masks of the models that it depends on, and of those that depend on it. Both include it.
+        own = {name: 1 << position for position, name in enumerate(self.models)}
+        before = {name: own.get(name, 0) for name in self.specs}
+        after = dict(before)
+        edges = [(edge.source, name) for name, stage in self.specs.items() for edge in stage.edges]
+        for source, reader in edges:
+            before[reader] |= before[source]
+        for source, reader in reversed(edges):
+            after[source] |= after[reader]
+
+        # Two models with requests may need the same GPU or memory, and two without would share processes.
+        first_models = {self.specs[name].resources == ResourceRequest(): name for name in reversed(self.models)}
+        later_models = own.keys() - first_models.values()
+
+        readers = []
+        for producer, reader in pipelined_edges(list(self.specs.values())):
+            # A model in another branch would get the slots whenever these stages wait, and then lose them again.
+            has_model_beside = (before[producer] | after[reader]).bit_count() < len(self.models)
+            if has_model_beside or producer in later_models or reader in later_models:
+                readers.append(reader)
+        return readers
+
     def one_to_one_group(self, name: StageName) -> list[StageName]:
         """Return a stage and its descendants over one-to-one edges. They all have the same number of tasks."""
         return [name, *self.descendants(name, {EdgeKind.ONE_TO_ONE})]
@@ -61,8 +88,15 @@ class StageGraph:
         return all(edge.source in group for edge in edges if edge.kind == EdgeKind.ONE_TO_ONE)
 
 
+def _may_hold_model(stage: StageSpec) -> bool:
+    return stage.is_expensive or bool(stage.resources.milli_gpus or stage.resources.memory_bytes)
+
+
 def pipelined_edges(stages: Sequence[StageSpec]) -> Iterator[tuple[StageName, StageName]]:
-    """Yield the producer and the reader of each edge whose stages overlap: a stage's only one-to-one edge."""
+    """Yield the producer and the reader of each edge whose stages may overlap: a stage's only one-to-one edge.
+
+    The state machine applies this rule, so changing it needs a new LEVEL. The leader is free to allow less overlap.
+    """
     # The request of the last stage with GPUs in the pipeline that ends at each stage.
     gpu_requests: dict[StageName, ResourceRequest | None] = {}
     for stage in stages:

@@ -391,7 +391,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     isolation: IsolationLevel = IsolationLevel.NONE  # Raised if an earlier attempt has crashed.
     needs_fresh_process: bool = False  # What other tasks have left in a process must not count toward its memory.
     suspects_gpu: bool = False  # If its last calls all fail, it fails too, so that another GPU gets their records.
-    is_pipelined: bool = False  # Its stage overlaps another, so their attempts alternate.
+    is_pipelined: bool = False  # Stages of its job overlap, so their attempts alternate.
 
     @property
     def schema_bytes(self) -> int:

@@ -34,7 +34,7 @@ def test_fields_are_those_of_the_recorded_list():
 
 
 def test_data_that_is_stored_again_drops_no_unknown_field():
-    states = [snapshot._StateImage, snapshot._JobImage, CommandEntry, ClusterFile]
+    states = [snapshot._StateImage, snapshot._Level2JobImage, CommandEntry, ClusterFile]
     records = [loaded_files._Segment, loaded_files.FileVersion, RunRecord, FinishedTask, JobPlan, Bundle]
     structs = fields.reachable([*states, *records, TableRecord, Marker])
     tolerant = {info.cls.__name__ for info in structs if not getattr(info, "forbid_unknown_fields", True)}

@@ -15,7 +15,7 @@ Resources = Mapping[str, float]
 
 
 def combined(first: Resources, second: Resources, *, sign: int = 1) -> Resources:
-    """Return the sum of two sets of resources, or their difference if `sign` is -1."""
+    """Return the first set of resources plus `sign` times the second."""
     return {name: first.get(name, 0) + sign * second.get(name, 0) for name in (*first, *second)}
 
 

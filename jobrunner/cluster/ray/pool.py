@@ -25,6 +25,7 @@ from jobrunner.cluster.ray.nodes import (
     RayNode,
     RayView,
     Resources,
+    combined,
 )
 from jobrunner.cluster.ray.sharing import Claim, Holding, SlotSharing
 from jobrunner.protocol.cluster import SlotDemand, SlotKind, WorkerUsage
@@ -132,11 +133,17 @@ class WorkerPool:
         self.workers: list[PoolWorker] = []
         self.sharing = SlotSharing()
         self.unavailable = frozenset[SlotKind]()  # The masters should not wait for these.
+        self.crowding = frozenset[SlotKind]()  # A model in such slots should not overlap with other stages.
         self.failed_nodes: dict[str, float] = {}  # Until when each node is avoided, because no worker starts there.
         self.group_resources: dict[ResourceRequest, Resources] = {}  # For the requests in the caller's placement group.
         self._waits: dict[SlotKind, _Wait] = {}
         self._adjusted_at = 0.0
         self._taken_numbers: set[int] = set()  # A dead worker keeps its number until its session expires.
+
+    @property
+    def refused(self) -> frozenset[SlotKind]:
+        """The value for `ScaleWorkers.unavailable`."""
+        return self.unavailable | self.crowding
 
     def members(self) -> list[SlotReservation | PoolWorker]:
         granted = [reservation for worker in self.workers for reservation in worker.reservations]
@@ -220,9 +227,14 @@ class WorkerPool:
         default_kind = SlotKind(ResourceRequest())
         if needed.keys() <= {default_kind}:
             needed |= Counter({default_kind: self.limits.slots_min})
+        overlapping = {kind.request for kind in demand.standby}
+        self.crowding = frozenset(SlotKind(one) for one in overlapping if self._is_crowding(one, overlapping, view))
         # A slot on standby must not hold the CPU that the other stage needs.
         if not any(self._is_starved(kind, view) for kind, _ in demand.tasks if not kind.avoided):
-            needed |= Counter(demand.standby)
+            for kind in demand.standby:
+                # A GPU that went back to Ray would have to load its model again.
+                held_slots = self.held_slots(kind.request) if kind.request.milli_gpus else 0
+                needed[kind] = max(needed[kind], held_slots, 1)
         missing, spare = self._match(needed, view)
 
         claims = [*map(Claim, view.pending), *self._own_claims(missing, dict(demand.weights), now)]
@@ -284,6 +296,22 @@ class WorkerPool:
         has_room = any(node.has_room_for(self.bundle(kind.request)) for node in view.nodes.values())
         is_allowed = max(self._slots_allowed(kind.request, view.nodes).values()) > 0
         return not (has_room and is_allowed) or self.waited_s(kind) > self.limits.lease_s
+
+    def _is_crowding(self, request: ResourceRequest, overlapping: Set[ResourceRequest], view: RayView) -> bool:
+        """Return whether a stage that kept all slots that it can get would leave none for another overlapping stage."""
+        bundle = self.bundle(request)
+        slots = 0
+        remainders = []
+        for node in view.nodes.values():
+            count = node.capacity_for(bundle)
+            slots += count
+            remaining = combined(node.total, bundle.resources, sign=-count)
+            remainders.append(msgspec.structs.replace(node, free=remaining))
+
+        # Without GPUs, nothing stops it from taking the CPUs of every node that joins.
+        is_bounded = request.milli_gpus and slots < (self.limits.workers_max * self.limits.slots or math.inf)
+        others = map(self.bundle, overlapping - {request})
+        return not all(is_bounded and any(node.has_room_for(other) for node in remainders) for other in others)
 
     def _is_possible(self, kind: SlotKind, view: RayView) -> bool:
         """Return whether Ray could ever grant a slot of this kind."""

@@ -224,13 +224,13 @@ class Scaler:
             while not self._stopping.is_set():
                 cpus = sum(node.total.get("CPU", 0) for node in self._view.nodes.values())
                 slots = planned_slots(self._settings, cpus)
-                request = ScaleWorkers(self._pool.resizes(), slots, shortages, self._pool.unavailable)
+                request = ScaleWorkers(self._pool.resizes(), slots, shortages, self._pool.refused)
                 demand = await masters.call(request, deadline_s=_CALL_TIMEOUT_S)
                 assert isinstance(demand, SlotDemand), demand
                 await self._reconcile(demand, masters)
                 shortages = self._shortages(demand)
 
-                has_news = (self._pool.resizes(), self._pool.unavailable) != (request.slots, request.unavailable)
+                has_news = (self._pool.resizes(), self._pool.refused) != (request.slots, request.unavailable)
                 is_changing = time.monotonic() - self._changed_at < _FAST_POLL_PERIOD_S
                 if not has_news:
                     # This blocks the loop, which has nothing else to do. An executor would refuse work at exit.

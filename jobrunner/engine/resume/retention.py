@@ -26,6 +26,9 @@ _RESERVE_DIVISOR = 10
 _RESERVE_BYTES_MIN = 16 << 20
 _RESERVE_BYTES_MAX = 1 << 30
 
+# Deleting less than this would not relieve a disk, and it may hold many paid answers.
+_RELIEF_BYTES_MIN = 1 << 20
+
 
 class _Usage(msgspec.Struct):
     """The disk usage of one lineage: the directory that is shared by a run and the runs that resume it."""
@@ -90,8 +93,8 @@ def _lacks_inodes(disk: os.statvfs_result) -> bool:
     return disk.f_favail < disk.f_files // _RESERVE_DIVISOR
 
 
-def prune(root: str, limits: ResumeSection) -> None:
-    """Delete expired work, and then the oldest work while there is too much or the disk is low on space.
+def prune(root: str, limits: ResumeSection, *, is_full: bool = False) -> None:
+    """Delete expired work, and then the oldest work while there is too much, or the disk is low on space or `is_full`.
 
     A `limits.bytes_max` of 0 stops new work from being stored, but old work keeps the default limit. Ignores errors.
     """
@@ -102,7 +105,8 @@ def prune(root: str, limits: ResumeSection) -> None:
         expired_at = time.time() - limits.expiry_ms / 1000
         for usage in sorted(usages, key=lambda usage: usage.written_at):
             is_expired = usage.written_at < expired_at and not usage.is_in_use
-            if is_expired or is_disk_nearly_full(root):
+            would_relieve = usage.bytes >= _RELIEF_BYTES_MIN or _lacks_inodes(os.statvfs(root))
+            if is_expired or (would_relieve and (is_full or is_disk_nearly_full(root))):
                 excess -= _shrink(usage, usage.bytes)
             elif excess > 0:
                 excess -= _shrink(usage, excess)

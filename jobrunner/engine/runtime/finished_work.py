@@ -88,7 +88,7 @@ def run_or_reuse(
         # If the attempt has filled its disk, delete finished work at once, so that the retry has more space.
         for root in run.finished:
             if retention.room_on_filled_disk(error, root) is not None:
-                retention.prune(root, ResumeSection(bytes_max=1))
+                retention.prune(root, ResumeSection(), is_full=True)
         raise
     except Exception as error:
         if getattr(original_error(error), "has_too_many_bad_records", False):

@@ -34,7 +34,7 @@ from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, DELETED, AssignedAttempt, StageRecord, TaskEvent, TaskState
 from jobrunner.protocol.client import NO_TASK, EdgeKind, JobError, WorkRetention
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
@@ -141,6 +141,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
             access.forget_worker(state, job, session)
             evacuate_unreachable(state, job)
         job.workers_used.pop(session.id, None)
+        job.freed_after.pop(session.id, None)
 
 
 def _replace_outputs_at(state: MasterState, job: JobRecord, session: SessionId, *, worker: str, reason: str) -> None:
@@ -434,6 +435,18 @@ def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: l
     if partitions:
         _reopen(state, job, stage, partitions, event="output lost")
         rerun_inputs(state, job, stage, partitions)
+        # If a deletion counted as a loss, disk_space.py could delete and recompute the same output forever.
+        if state.level >= 2 and stage.owner[partitions[0]] != DELETED:
+            job.lost_after = Token(state.locks.last_token)
+
+
+def rerun_deleted(state: MasterState, job: JobRecord) -> None:
+    """Reopen the tasks whose output has just been deleted although it is needed, unless a checkpoint has it."""
+    if job.submit.keeps is WorkRetention.CHECKPOINT:
+        return
+    for name, stage in job.stages.items():
+        if DELETED in stage.outputs:
+            _rerun(state, job, stage, job.needed_outputs(name, stage.outputs_at(DELETED)))
 
 
 def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, event: str) -> None:

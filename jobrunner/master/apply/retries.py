@@ -5,8 +5,6 @@ itself caused are counted, and the job fails when a task reaches `failures_max`.
 worker, see `lost_output.py`.
 """
 
-from math import inf
-
 from jobrunner.master.apply import access, disk_space, lost_output
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
@@ -85,10 +83,10 @@ def fail_attempt(
 
     message = failure.message
     if failure.free_bytes is not None:
-        if disk_space.free_disk(state, reporter, inf):
+        if disk_space.make_room(state, running, free_bytes=failure.free_bytes):
             # The next attempt has more room, so this failure is not counted.
             return Verdict.ACCEPTED
-        message += f"; {disk_space.describe_shortage(job, reporter, free_bytes=failure.free_bytes)}"
+        message += f"; {disk_space.describe_shortage(state, job, reporter, free_bytes=failure.free_bytes)}"
     if failure.cause == EndCause.MEMORY and running.kind not in COMMIT_KINDS:
         # Earlier tasks may have leaked memory into the process, so one more attempt gets a fresh one.
         fresh_after = stage.exhausted.setdefault(partition, Token(state.locks.last_token))

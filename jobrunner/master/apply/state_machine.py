@@ -274,6 +274,13 @@ def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
 # --- attempts --------------------------------------------------------------------------------------------------------
 
 
+def _run_in_turn(state: MasterState, command: commands.RunInTurn) -> Result:
+    job = state.active.get(command.job)
+    if job is not None:
+        job.run_in_turn(name for name in command.stages if name in job.stages)
+    return None
+
+
 def _assign(state: MasterState, command: commands.Assign) -> Result:
     started = 0
     # Cached per job: assigning a task closes no other stage.
@@ -466,6 +473,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     commands.ResizeWorkers: _resize_workers,
     commands.HandOver: _hand_over,
     commands.FreeDisk: _free_disk,
+    commands.RunInTurn: _run_in_turn,
     commands.BeginClient: _begin_client,
     commands.RunOperation: _run_operation,
     commands.EndClient: _end_client,

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
-from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.jobs import LEVEL_2_FIELDS, JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import TASK_COLUMNS, StageRecord
 from jobrunner.support.backoff import Backoff
@@ -53,7 +53,7 @@ _BY_PARTITION = (
 _LARGE_STAGE_FIELDS = {*_COLUMNS, *_BY_PARTITION, "spec", "reopened", "runs", "index"}
 _LARGE_JOB_FIELDS = {"submit", "stages", "commit_stages", "tally", "unsuccessful", "history", "exclusions", "losses"}
 _STAGE_FIELDS = [name for name in StageRecord.__struct_fields__ if name not in _LARGE_STAGE_FIELDS]
-_JOB_FIELDS = [name for name in JobRecord.__struct_fields__ if name not in _LARGE_JOB_FIELDS]
+_JOB_FIELDS = [name for name in JobRecord.__struct_fields__ if name not in {*_LARGE_JOB_FIELDS, *LEVEL_2_FIELDS}]
 
 _STATE_TABLES = {"jobs", "active", "blobs", "assigned", "event_log", "sessions", "locks", "service"}
 _DERIVED_STATE_FIELDS = {"at_ms", "queued", "setup_queues", "started"}
@@ -187,7 +187,7 @@ def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
 
 def _job_fields(job: JobRecord) -> object:
     stages = {stage.spec.name: [getattr(stage, name) for name in _STAGE_FIELDS] for stage in job.all_stages()}
-    small_fields = [getattr(job, name) for name in _JOB_FIELDS]
+    small_fields = [getattr(job, name) for name in _JOB_FIELDS] + job.level_2_values
     submission = (job.submit.job, job.submit.output, job.submit.plan, job.submit.code)
     return submission, small_fields, stages, job.tally.without_ledger(), job.history.count
 

@@ -10,7 +10,7 @@ from itertools import chain, islice
 
 import msgspec
 
-from jobrunner.master.apply.disk_space import cached_outputs
+from jobrunner.master.apply.disk_space import spare_outputs
 from jobrunner.master.apply.lost_output import holders_of, movable_outputs
 from jobrunner.master.leader.access_watch import AccessMonitor
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
@@ -393,8 +393,12 @@ class Controller:
         for id in self._pending_work.ready_to_commit:
             yield Proposal(f"commit {id}", commands.CommitJob(id))
 
+        for id, entry in self._pending_work.open.items():
+            if state.level >= 2 and (readers := self._readers_in_turn(entry.job)):
+                yield Proposal(f"run in turn {id}", commands.RunInTurn(id, readers))
+
         for session, lacking_bytes in self._lacking_bytes.items():
-            if any(cached_outputs(state, session)):
+            if any(spare_outputs(state, session)):
                 yield Proposal(f"free disk {session}", commands.FreeDisk(session, lacking_bytes))
         self._lacking_bytes.clear()
 
@@ -414,6 +418,15 @@ class Controller:
             yield Proposal(key, command)
         yield from self._hand_overs(state, now)
         yield from self._housekeeping(state, now)
+
+    def _readers_in_turn(self, job: JobRecord) -> list[StageName]:
+        """Return the stages of a job whose overlap must end, because it would load a model more often."""
+        readers = job.graph.readers_in_turn
+        if unavailable := self.scaling.unavailable:
+            models = (job.stages[name] for name in job.graph.models)
+            if any(model.is_pipelined and SlotKind(model.spec.resources) in unavailable for model in models):
+                readers = list(job.stages)
+        return [name for name in readers if job.stages[name].may_stop_overlapping]
 
     @property
     def _may_assign(self) -> bool:

@@ -272,7 +272,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         isolation=stage.isolated.get(running.attempt.partition, IsolationLevel.NONE),
         needs_fresh_process=running.attempt.partition in stage.exhausted,
         suspects_gpu=bool(running.size.milli_gpus) and may_fail_once,
-        is_pipelined=stage.is_pipelined,
+        is_pipelined=stage.is_pipelined or job.has_overlapping_model,
     )
 
 

@@ -19,7 +19,7 @@ from jobrunner.support.settings.structs import NotificationEvent
 
 # The highest feature level (version of the commands) that this release supports. A change needs a new level if older
 # releases would not recognize a command or would apply it differently. The leader raises it once all masters are ready.
-#   2  `SubmitJob.output_table`
+#   2  `SubmitJob.output_table`, `RunInTurn`, and what is deleted from a full disk (see apply/disk_space.py)
 LEVEL = 2
 
 
@@ -189,10 +189,17 @@ class HandOver(Command, frozen=True):
 
 
 class FreeDisk(Command, frozen=True):
-    """Delete about this much of a worker's map output, as far as no unfinished task reads it."""
+    """Delete about this much of a worker's map output, as far as it is cheap and no unfinished task reads it."""
 
     session: SessionId
     bytes: int
+
+
+class RunInTurn(Command, frozen=True):
+    """Make these stages wait for all tasks of the stage that they read, unless they have begun. Needs level 2."""
+
+    job: JobId
+    stages: list[StageName]
 
 
 class BeginClient(Command, frozen=True):
@@ -327,6 +334,7 @@ AnyCommand = (
     | ResizeWorkers
     | HandOver
     | FreeDisk
+    | RunInTurn
     | BeginClient
     | RunOperation
     | EndClient

@@ -45,7 +45,7 @@ from jobrunner.protocol.values import (
     TaskKind,
 )
 from jobrunner.protocol.worker import Denial, combine_digests
-from jobrunner.support.ids import AttemptId, SessionId, StageName
+from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.support.spec.column_types import is_row_schema
 
 # --- exclusions -------------------------------------------------------------------------------------------------------
@@ -258,6 +258,10 @@ class LinkRates(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
         return LinkRates(*samples)
 
 
+# Masters of level 1 do not know these fields of a JobRecord, so snapshots and hashes omit them while all are empty.
+LEVEL_2_FIELDS = ("in_turn", "lost_after", "freed_after")
+
+
 class JobRecord(msgspec.Struct, dict=True):
     """A job's state. `stages` run user functions; each of `commit_stages` is one task on the output directory."""
 
@@ -288,13 +292,32 @@ class JobRecord(msgspec.Struct, dict=True):
     # The stages that have `has_increased_memory`, so that no query has to look for them among all stages.
     enlarged_stages: dict[StageName, None] = msgspec.field(default_factory=dict)
     links: LinkRates = msgspec.field(default_factory=LinkRates)
+    # The remaining fields are LEVEL_2_FIELDS.
+    in_turn: list[StageName] = msgspec.field(default_factory=list)  # Stages that must not overlap the one they read.
+    lost_after: Token = Token(0)  # The last token that had been issued when the job last lost output.
+    freed_after: dict[SessionId, Token] = msgspec.field(default_factory=dict)  # The same for each worker's deletions.
 
     def __post_init__(self) -> None:
         if not self.stages:
             self.stages = {spec.name: StageRecord(spec) for spec in self.submit.stages}
+        self._connect_stages()
+
+    def run_in_turn(self, readers: Iterable[StageName]) -> None:
+        """Make these stages wait for all tasks of the stage that they read, if that is still possible."""
+        self.in_turn += [name for name in readers if self.stages[name].may_stop_overlapping]
+        self._connect_stages()
+        self.version += 1
+
+    def _connect_stages(self) -> None:
+        for stage in self.stages.values():
+            stage.index.inlet = None
+            stage.index.outlets = ()
 
         reader_counts = Counter(edge.source for spec in self.submit.stages for edge in spec.edges)
+        in_turn = set(self.in_turn)
         for producer_name, reader_name in pipelined_edges(self.submit.stages):
+            if reader_name in in_turn:
+                continue
             producer = self.stages[producer_name]
             reader = self.stages[reader_name]
             edge = PipelinedEdge(producer, reader, is_exclusive=reader_counts[producer_name] == 1)
@@ -304,6 +327,17 @@ class JobRecord(msgspec.Struct, dict=True):
     @cached_property
     def graph(self) -> StageGraph:
         return StageGraph(self.submit.stages)
+
+    @property
+    def level_2_values(self) -> list[object]:
+        values = [getattr(self, name) for name in LEVEL_2_FIELDS]
+        return values if any(values) else []
+
+    @property
+    def has_overlapping_model(self) -> bool:
+        """True while a stage that may hold a model waits for input or for its reader from time to time."""
+        models = (self.stages[name] for name in self.graph.models)
+        return any(stage.is_pipelined and stage.started and not stage.complete for stage in models)
 
     @property
     def state(self) -> JobState:

@@ -26,7 +26,7 @@ from jobrunner.master.locks.table import PackedWinners
 from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, LinkRates, TaskLosses
+from jobrunner.master.state.jobs import LEVEL_2_FIELDS, Exclusions, JobEventLog, JobRecord, LinkRates, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, TASK_COLUMNS, AssignedAttempt, StageRecord
 from jobrunner.protocol.balancing import PartitionSizes, Slice
@@ -112,6 +112,12 @@ class _JobImage(_Image, frozen=True):
     links: LinkRates = msgspec.field(default_factory=LinkRates)
 
 
+class _Level2JobImage(_JobImage, frozen=True):
+    in_turn: list[StageName] = []
+    lost_after: Token = Token(0)
+    freed_after: dict[SessionId, Token] = {}
+
+
 class _LockImage(_Image, frozen=True):
     name: str
     holders: list[tuple[Ticket, LockRequest]]
@@ -163,7 +169,7 @@ class _StateImage(_Image, frozen=True):
 
 _encoder = BigIntegerEncoder()
 _state_decoder = msgspec.msgpack.Decoder(_StateImage, strict=False)
-_job_decoder = msgspec.msgpack.Decoder(_JobImage, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_Level2JobImage, strict=False)
 
 
 class SnapshotEncoder:
@@ -262,7 +268,9 @@ def _job_image(job: JobRecord) -> _JobImage:
     fields["commit_stages"] = [_stage_image(stage) for stage in job.commit_stages.values()]
     fields["workers_used"] = list(job.workers_used)
     # Raises if the image lacks a field of the record.
-    return _JobImage(**fields)
+    if job.level_2_values:
+        return _Level2JobImage(**fields)
+    return _JobImage(**{name: value for name, value in fields.items() if name not in LEVEL_2_FIELDS})
 
 
 def _stage_image(stage: StageRecord) -> _StageImage:

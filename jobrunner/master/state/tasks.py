@@ -224,6 +224,11 @@ class StageRecord(msgspec.Struct):
         return bool(self.index.inlet or self.index.outlets)
 
     @property
+    def may_stop_overlapping(self) -> bool:
+        """False once the stage has begun: an attempt could then wait in the slot that the stage it reads needs."""
+        return self.index.inlet is not None and not self.started
+
+    @property
     def is_ahead(self) -> bool:
         """True if the stage pauses until its only reader has caught up.
 

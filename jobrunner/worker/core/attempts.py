@@ -587,7 +587,7 @@ class AttemptTable:
         slot = self._slots[number]
         slot.token = attempt.start.token
         slot.job = attempt.start.attempt.job
-        slot.is_pipelined = attempt.start.is_pipelined
+        slot.pipelined_size = attempt.start.size if attempt.start.is_pipelined else None
         slot.attempt_count += 1
         attempt.phase = AttemptPhase.RUNNING
         attempt.slot = number

@@ -78,7 +78,7 @@ class Slot(msgspec.Struct):
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.
     waiting_stage: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
-    is_pipelined: bool = False  # See `Start`. It describes the current or most recent attempt.
+    pipelined_size: AttemptSize | None = None  # The size of its latest attempt, if that `is_pipelined`.
 
     def vacate(self) -> None:
         self.token = None
@@ -92,7 +92,8 @@ class Slot(msgspec.Struct):
 # GPUs stay assigned to a process until it exits, because only then is their memory released.
 #
 # Stages that overlap keep each other's idle processes, beyond the number of slots. Otherwise a model would be loaded
-# again whenever its stage has had to wait for input.
+# again whenever its stage has had to wait for input. Nor do they share a process if their requests differ, since one
+# stage would then run out of the memory that the other's model holds.
 
 
 class SlotChoice(msgspec.Struct, frozen=True):
@@ -133,10 +134,12 @@ def choose_slot(
         if slot.token is not None:
             continue
         has_size = (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus)
-        if may_reuse and slot.owner == owner and has_size and set(slot.gpus).issubset(gpus):
-            return SlotChoice(number)
-        if is_pipelined and slot.is_pipelined and slot.owner == owner and not has_size:
+        # Without overlap, the process would have been evicted by now. A later model would find its memory taken.
+        is_left_over = not is_pipelined and slot.pipelined_size not in (None, AttemptSize())
+        if is_pipelined and slot.owner == owner and slot.pipelined_size not in (None, size):
             spared.append(number)
+        elif may_reuse and slot.owner == owner and has_size and not is_left_over and set(slot.gpus).issubset(gpus):
+            return SlotChoice(number)
         else:
             idle.append(number)
             used_slots += slot.width

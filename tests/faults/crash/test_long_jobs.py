@@ -11,7 +11,7 @@ from jobrunner.client.remote.handle import JobHandle
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, cluster_for, small_disk
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, cluster_for, entries, small_disk
 from tests.support.jobs.long_jobs import ROW_BYTES, check_shuffled, shuffles
 
 # Each shuffle has 6 MB.
@@ -29,8 +29,10 @@ def cluster_on_small_disks(tmp_path: Path, *, workers: int, disk_mb: int) -> Ite
         yield cluster
 
 
-def submit(cluster: LocalCluster, tmp_path: Path, *, rounds: int, rows: int, resume: bool = False) -> JobHandle:
-    job = shuffles(rounds=rounds, rows=rows)
+def submit(
+    cluster: LocalCluster, tmp_path: Path, *, rounds: int, rows: int, resume: bool = False, is_paid: bool = False
+) -> JobHandle:
+    job = shuffles(rounds=rounds, rows=rows, is_paid=is_paid)
     params = {"gate": str(tmp_path / "gate")}
     return cluster.client.submit(job, output=tmp_path / "out", params=params, mappers=4, reducers=4, resume=resume)
 
@@ -80,6 +82,26 @@ def test_drain_recomputes_no_deleted_output_and_failed_job_resumes(tmp_path: Pat
 
     check_shuffled(tmp_path / "out", rounds=rounds, rows=ROWS)
     assert resumed.stages[0].reused == 0
+
+
+@pytest.mark.extended
+def test_disk_that_other_files_keep_low_costs_no_paid_output(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    with cluster_on_small_disks(tmp_path, workers=1, disk_mb=100) as cluster:
+        (cluster.directory / "worker-0" / "ballast").write_bytes(bytes(78_000_000))
+        for flag in ("hold", "fail"):
+            (gate / flag).touch()
+        handle = submit(cluster, tmp_path, rounds=3, rows=8, is_paid=True)
+        wait_until((gate / "reached").exists, what="the last stage")
+        wait_until(lambda: not entries(cluster.directory, "worker-0/blocks/*/2-*/*"), what="the deletion of the cache")
+        (gate / "hold").unlink()
+        assert handle.ended(120, cleanup=True).error is not None
+
+        (gate / "fail").unlink()
+        resumed = submit(cluster, tmp_path, rounds=3, rows=8, is_paid=True, resume=True).wait(120).status
+
+    assert resumed.stages[0].reused == resumed.stages[0].tasks
+    assert resumed.stages[1].reused == 0
 
 
 def test_job_that_cannot_fit_says_how_much_it_needs(tmp_path: Path) -> None:

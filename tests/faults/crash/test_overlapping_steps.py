@@ -6,10 +6,21 @@ from pathlib import Path
 
 import pytest
 
+import jobrunner as jr
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, cluster_for
-from tests.support.jobs.overlapping_steps import IMAGES, IMAGES_PER_TASK, check_scores, events, scores, tasks_ahead_max
+from tests.support.jobs.overlapping_steps import (
+    IMAGES,
+    IMAGES_PER_TASK,
+    Judge,
+    Writer,
+    check_scores,
+    decode,
+    events,
+    scores,
+    tasks_ahead_max,
+)
 
 TASKS = IMAGES // IMAGES_PER_TASK
 
@@ -35,6 +46,16 @@ def test_model_is_loaded_once_and_stays_close_behind(tmp_path: Path, slots: int)
     check_scores(tmp_path / "out")
     assert events(tmp_path / "log").count("load") == 1
     assert tasks_ahead_max(tmp_path / "log") <= 2 * slots + 1
+
+
+def test_second_model_gets_a_process_of_its_own_after_the_first_has_finished(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    job = jr.from_items(range(8)).map(Writer, gpus=1).map(decode).map(Judge, gpus=1).select("id").to_job("jsonl")
+    with cluster_with_gpus(tmp_path, workers=1, slots=2) as cluster:
+        cluster.client.submit(job, output=tmp_path / "out", params={"log": log}, mappers=4).wait(120)
+
+    calls = [event for event in events(log) if event != "decode"]
+    assert calls == ["load", *["Writer"] * 8, "load", *["Judge"] * 8]
 
 
 def test_decoder_pauses_behind_a_slow_model_and_resume_repeats_no_finished_call(tmp_path: Path) -> None:

@@ -98,6 +98,7 @@ def overlapping_stages_share_one_cpu() -> None:
     ray.init("local", num_cpus=1, num_gpus=1, **SMALL)
     run(overlapping_steps.scores(), mappers=4, params={"log": HERE / "calls"})
     overlapping_steps.check_scores(HERE / "out")
+    assert noted("calls").count("load") == 1
 
 
 def retry_gets_another_node_with_its_label() -> None:

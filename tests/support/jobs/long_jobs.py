@@ -38,9 +38,9 @@ def summarize(row: Row) -> Row:
     return {"id": row["id"], "rounds": row["rounds"], "checksum": crc32(row["data"])}
 
 
-def shuffles(*, rounds: int, rows: int) -> jr.Job:
+def shuffles(*, rounds: int, rows: int, is_paid: bool = False) -> jr.Job:
     """Return a chain of shuffles, each of `rows` rows that do not compress."""
-    dataset = jr.from_items(range(rows)).map(make_row)
+    dataset = jr.from_items(range(rows)).map(make_row, retries=1 if is_paid else 0)
     for _ in range(rounds):
         dataset = dataset.groupby("key").map_groups(next_round)
     return dataset.map(summarize).to_job("jsonl")

@@ -1,5 +1,6 @@
 """A decoder on CPUs that feeds a model on a GPU. Both append their calls to the file in the parameter `log`."""
 
+import os
 import time
 from collections import Counter
 from contextlib import suppress
@@ -48,6 +49,22 @@ class Model:
                 raise jr.NonRetryableError("told to fail")
         note("score")
         return {"id": image["id"], "checksum": crc32(image["pixels"])}
+
+
+class Writer:
+    """A model that takes a whole GPU, so that no other can be loaded into its process."""
+
+    def setup_slot(self) -> None:
+        note("load")
+        assert os.environ.setdefault("LOADED_MODEL", type(self).__name__) == type(self).__name__, "the GPU is full"
+
+    def __call__(self, record: Any) -> Any:
+        note(type(self).__name__)
+        return record
+
+
+class Judge(Writer):
+    pass
 
 
 def scores() -> jr.Dataset:

@@ -9,6 +9,7 @@ from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.commands import (
+    LEVEL,
     Command,
     CommandEntry,
     EndAttempts,
@@ -60,8 +61,9 @@ MAP, REDUCE = StageName("map"), StageName("reduce")
 class FakeCluster:
     """A state machine, a leader, and fake workers that hold the attempts assigned to them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, level: int = LEVEL) -> None:
         self.state = MasterState()
+        self.state.level = level
         self.now = 0.0
         self.wall_ms = 1000
         self.epoch = 1
@@ -77,7 +79,7 @@ class FakeCluster:
         self.sequence = dict.fromkeys(self.sequence, 0)
 
     def propose(self, command: Command, epoch: int | None = None) -> object:
-        entry = CommandEntry(1, self.wall_ms, Epoch(epoch or self.epoch), command)
+        entry = CommandEntry(self.state.level, self.wall_ms, Epoch(epoch or self.epoch), command)
         result = apply_entry(self.state, decode_entry(encode_entry(entry)))
         check_state(self.state)
         if isinstance(result, Exception):

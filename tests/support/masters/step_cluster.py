@@ -1,7 +1,7 @@
 """A fake cluster that runs a job with several steps."""
 
 from jobrunner.engine.planner.plan import blob_hash
-from jobrunner.master.state.commands import EndSession, PutChunk, Submit
+from jobrunner.master.state.commands import LEVEL, EndSession, PutChunk, Submit
 from jobrunner.master.state.tasks import DIGEST_MASK, StageRecord
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import OutputFile, PartitionShare, TaskKind
@@ -22,8 +22,9 @@ STAGES = [
 class Chain(FakeCluster):
     """Two workers with a slot for every task. A task's output digest is derived from its input."""
 
-    def __init__(self, stages: list[StageSpec] = STAGES, *, workers: int = 2) -> None:
-        super().__init__()
+    def __init__(self, stages: list[StageSpec] = STAGES, *, workers: int = 2, level: int = LEVEL) -> None:
+        super().__init__(level=level)
+        self.output_bytes = 10  # Of every task.
         self.sessions = [self.register(number, slots=4) for number in range(workers)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
@@ -50,7 +51,7 @@ class Chain(FakeCluster):
                 start.attempt, start.token, [OutputFile("main", "part", 1, 1, "crc32:0")], input_digest, {}
             )
         digest = (7 * input_digest + start.attempt.partition + 1 + other) & DIGEST_MASK
-        return MapResult(start.attempt, start.token, digest, 1, 10, {}, input_digest)
+        return MapResult(start.attempt, start.token, digest, 1, self.output_bytes, {}, input_digest)
 
     def end(self, stage: str) -> list[Verdict]:
         """Successfully finish all currently runnable tasks of a stage."""

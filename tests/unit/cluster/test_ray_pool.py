@@ -18,6 +18,8 @@ from jobrunner.protocol.values import Capacity, DenialKind, EndCause, Priority, 
 from jobrunner.protocol.worker import AttemptFailure, Denial
 from jobrunner.support.ids import SessionId, job_id_from_number
 from tests.support.masters.fake_cluster import JOB, FakeCluster
+from tests.support.masters.stage_graphs import ONE_TO_ONE, stage
+from tests.support.masters.step_cluster import Chain
 
 GIB = 1 << 30
 ON_GPU = ResourceRequest(milli_gpus=500)
@@ -74,7 +76,7 @@ class ElasticCluster:
         for _ in range(count):
             self._now += 1
             self.masters.now = self._now
-            scaling = ScaleWorkers(self.pool.resizes(), 9, [], self.pool.unavailable)
+            scaling = ScaleWorkers(self.pool.resizes(), 9, [], self.pool.refused)
             self.masters.leader.on_scaling(scaling, self._now)
             self.masters.propose(ResizeWorkers(scaling.slots))
             demand = slot_demand(self.masters.state, self.masters.leader, now=self._now, now_ms=1 << 40)
@@ -415,3 +417,49 @@ def test_slot_must_fit_beside_the_caller(bundles: list[int], caller: int, slot: 
     held = {"CPU": caller} if caller else {}
     group = CallerGroup("id", [{"CPU": cpus} for cpus in bundles], captures_children=True, caller_resources=held)
     assert group.fits_beside_caller({"CPU": slot}) == fits
+
+
+def run_decoder_and_model(request: ResourceRequest, node: dict[str, float], **limits: int) -> tuple[int, bool]:
+    """Return how many slots the model has been given in all, and whether it began before the decoder had finished."""
+    cluster = ElasticCluster(**limits)
+    cluster.packs = True
+    cluster.nodes = {"a": RayNode(node)}
+    masters = cluster.masters = Chain(
+        [
+            stage("decode", 24),
+            replace(stage("score", 24, ("decode", ONE_TO_ONE), output="main"), resources=request, is_expensive=True),
+        ],
+        workers=0,
+    )
+    slots = set[SlotReservation]()
+    has_overlapped = False
+    for second in range(400):
+        cluster.step()
+        for worker, session in cluster.sessions.items():
+            if worker.request == request:
+                slots.update(worker.reservations[: len(masters.held[session])])
+        has_overlapped |= bool(masters.table("score").started and not masters.table("decode").complete)
+        masters.end("score")
+        # The model is faster, so its slots are often idle.
+        if second % 5 == 0:
+            masters.end("decode")
+        if masters.state.jobs[JOB].all_sealed():
+            return len(slots), has_overlapped
+    pytest.fail(f"the job is {masters.job}, with {cluster.pool.members()}")
+
+
+@pytest.mark.parametrize(
+    ("request_", "node", "limits", "outcome"),
+    [
+        (ResourceRequest(milli_cpus=2_000, milli_gpus=1_000), {"CPU": 2, "GPU": 1}, {}, (1, False)),
+        (ResourceRequest(milli_gpus=1_000), {"CPU": 3, "GPU": 1}, {}, (1, True)),
+        (ResourceRequest(milli_gpus=500), {"CPU": 3, "GPU": 1}, {}, (2, True)),
+        (ResourceRequest(milli_gpus=500), {"CPU": 2, "GPU": 1}, {}, (2, False)),
+        (ResourceRequest(milli_cpus=2_000), {"CPU": 3}, {}, (1, False)),
+        (ResourceRequest(milli_gpus=1_000), {"CPU": 3, "GPU": 1}, {"workers_max": 1, "slots": 1}, (1, False)),
+    ],
+)
+def test_model_overlaps_only_if_it_can_keep_its_slots(
+    request_: ResourceRequest, node: dict[str, float], limits: dict[str, int], outcome: tuple[int, bool]
+) -> None:
+    assert run_decoder_and_model(request_, node, **limits) == outcome

@@ -45,11 +45,17 @@ def test_work_expires(tmp_path: Path, delete: object) -> None:
 
 
 def test_short_disk_deletes_all_but_the_files_of_running_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    failed, running = lineage(tmp_path, 1, 10), lineage(tmp_path, 2, 10, 20)
+    failed, running = lineage(tmp_path, 1, 1 << 20), lineage(tmp_path, 2, 10, 1 << 20)
     os.link(running / "run.1.0", tmp_path / "block")
     monkeypatch.setattr(retention, "is_disk_nearly_full", lambda path: True)
     retention.prune(str(tmp_path), ResumeSection())
     assert (failed.exists(), sizes(running)) == (False, [10])
+
+
+def test_full_disk_does_not_cost_work_that_takes_a_few_kilobytes(tmp_path: Path) -> None:
+    answers, shuffle = lineage(tmp_path, 1, 5_000, age_s=60), lineage(tmp_path, 2, 1 << 20)
+    retention.prune(str(tmp_path), ResumeSection(), is_full=True)
+    assert (answers.exists(), shuffle.exists()) == (True, False)
 
 
 def test_commit_supersedes_only_earlier_work_for_its_output(tmp_path: Path) -> None:

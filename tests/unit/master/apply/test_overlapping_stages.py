@@ -1,12 +1,13 @@
 """A task that reads one other task starts when that has finished, and the producers run a bounded distance ahead."""
 
+import pytest
 from msgspec.structs import replace
 
+from jobrunner.master.state.commands import LEVEL, RunInTurn
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.state.tasks import DELETED
 from jobrunner.master.views.demand import slot_demand
 from jobrunner.protocol.client import JobState, StageSpec
-from jobrunner.protocol.stage_graph import pipelined_edges
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.protocol.worker import MapResult, OutputResult, Verdict
 from jobrunner.support.ids import SessionId
@@ -171,14 +172,68 @@ def test_waiting_reducers_lend_their_slots_to_both_stages() -> None:
     run_to_end(chain, "total")
 
 
-def test_stages_that_request_gpus_differently_do_not_overlap() -> None:
-    def pipelined_readers(*requests: ResourceRequest) -> list[str]:
-        stages: list[StageSpec] = []
-        for number, request in enumerate(requests):
-            edges = [(stages[-1].name, ONE_TO_ONE)] if stages else []
-            stages.append(replace(stage(str(number), 1, *edges), resources=request))
-        return [reader for _, reader in pipelined_edges(stages)]
+def overlapping_readers(stages: list[StageSpec], level: int = LEVEL) -> list[str]:
+    """Return the stages that overlap their producers once the leader has seen the job, and after a restore."""
+    chain = Chain(stages, level=level)
+    restored = decode_state(encode_state(chain.state))
+    return [name for name, table in restored.jobs[JOB].stages.items() if table.index.inlet]
 
-    cpu = ResourceRequest()
-    assert pipelined_readers(cpu, GPU, cpu, GPU) == ["1", "2", "3"]
-    assert pipelined_readers(cpu, GPU, cpu, ResourceRequest(milli_gpus=500)) == ["1", "2"]
+
+def steps(letters: str, branch: str = "") -> list[StageSpec]:
+    """Return a chain. `.` is a plain function, `e` an expensive one, and the other letters are models with requests."""
+    requests = {
+        "G": GPU,
+        "g": ResourceRequest(milli_gpus=500),
+        "M": ResourceRequest(memory_bytes=1 << 20),
+        "C": ResourceRequest(milli_cpus=2_000),
+    }
+    stages: list[StageSpec] = []
+    for number, letter in enumerate(letters):
+        edges = [(stages[-1].name, ONE_TO_ONE)] if stages else []
+        spec = stage(f"{branch}{number}", 1, *edges, first_split=1 if branch == "b" and not edges else 0)
+        stages.append(replace(spec, resources=requests.get(letter, ResourceRequest()), is_expensive=letter in "eC"))
+    return stages
+
+
+@pytest.mark.parametrize(
+    ("letters", "readers"),
+    [(".G.G.", "12"), (".G.", "12"), ("M.M", "1"), ("C.C", "1"), ("G.g", "1"), ("e.G.e", "123")],
+)
+def test_only_the_first_of_several_models_overlaps(letters: str, readers: str) -> None:
+    *stages, last = steps(letters)
+    assert overlapping_readers([*stages, replace(last, final=True)]) == list(readers)
+
+
+@pytest.mark.parametrize(("second", "readers"), [(".g", []), (".G", []), ("..", ["a1"])])
+def test_nothing_overlaps_beside_a_model_in_another_branch(second: str, readers: list[str]) -> None:
+    join = stage("join", 1, ("a1", SHUFFLE), ("b1", SHUFFLE), output="main")
+    assert overlapping_readers([*steps(".G", "a"), *steps(second, "b"), join]) == readers
+
+
+def test_level_1_keeps_the_overlap_that_its_masters_expect() -> None:
+    *stages, last = steps(".G.G.g")
+    assert overlapping_readers([*stages, replace(last, final=True)], level=1) == list("1234")
+
+
+def test_overlap_that_has_begun_goes_on() -> None:
+    chain = Chain([DECODE, SCORE])
+    chain.end("decode")
+    assert running(chain, "score")
+    chain.propose(RunInTurn(JOB, [SCORE.name]))
+    assert chain.table("score").index.inlet is not None
+
+
+def test_other_branch_spares_the_process_of_a_model_that_overlaps() -> None:
+    model = replace(stage("score", 2, ("decode", ONE_TO_ONE)), is_expensive=True)
+    join = stage("join", 1, ("score", SHUFFLE), ("side", SHUFFLE), output="main")
+    chain = Chain([stage("decode", 2), model, stage("side", TASKS, first_split=2), join])
+
+    def next_side_tasks_spare() -> set[bool]:
+        chain.end("side")
+        running(chain, "side")
+        return {start.is_pipelined for _, start in chain.running("side")}
+
+    chain.end("decode")
+    assert next_side_tasks_spare() == {True}
+    chain.end("score")
+    assert next_side_tasks_spare() == {False}
