@@ -65,11 +65,12 @@ class SimJob:
     empty: float = 0.0  # Fraction of maps with empty output.
     graph: str = ""  # A key of GRAPHS, or "" for a linear job.
     stage_count: int = 0  # If it is set, `graph` is a key of SHAPES.
+    given_stages: tuple[StageSpec, ...] = ()  # If set, the job has these, with their own requests and no limits.
 
     def hosts(self, partition: int) -> list[DataHost]:
         """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
         # Most jobs have no hosts at all.
-        if crc32(b"located" + self.id.encode()) % 3:
+        if self.given_stages or crc32(b"located" + self.id.encode()) % 3:
             return []
         number = crc32(f"hosts {self.id}/{partition}".encode())
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
@@ -118,6 +119,8 @@ class SimJob:
 
     @cached_property
     def stages(self) -> list[StageSpec]:
+        if self.given_stages:
+            return list(self.given_stages)
         if self.stage_count:
             return SHAPES[self.graph](self.stage_count, self.reduces)
         if self.graph:
@@ -184,12 +187,15 @@ class SimJob:
         stages = [replace(stage, resources=self.resources) for stage in self.stages]
         if crc32(b"mixed" + self.id.encode()) % 3 == 0:
             stages[1::2] = self.stages[1::2]
+        stages = [replace(stage, is_expensive=crc32(f"{self.id}/{stage.name}".encode()) % 5 == 0) for stage in stages]
         submit = SubmitJob(
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), stages, self.failures_max,
             submitted_ms, attempts_kept_max=self.maps + 4,
             resources=self.resources, rules=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             keeps=self.keeps, **self.sharing,
         )  # fmt: skip
+        if self.given_stages:
+            return replace(submit, stages=self.stages, resources=ResourceRequest(), queue="default", slots_max=0)
         for position, blob in enumerate(map(self.locations, self.stages)):
             submit = submit.with_locations(blob_hash(blob), position) if blob else submit
         return submit

@@ -19,6 +19,7 @@ from jobrunner.master.locks.limits import limits_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.state.commands import (
+    LEVEL,
     AnyCommand,
     BeginClient,
     EndClient,
@@ -378,6 +379,8 @@ class Master(Node):
         self.requests.changed()
         if self.leader is None:
             return
+        if self.world.now_us >= self.world.upgraded_us:
+            self.leader.level = LEVEL
         proposals, instructs = self.leader.tick(self.state, self.now())
         for proposal in proposals:
             self._check_verdict(proposal.command)

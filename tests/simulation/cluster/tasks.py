@@ -69,6 +69,7 @@ class Run:
         if self._is_denied(EndCause.NO_ACCESS, self._start.check or 0) or (not self.is_step and self._fails()):
             return
 
+        self._count_expensive_work()
         is_affected = self._meets_sickness()
         self._worker.sick_attempts += is_affected
         if is_affected and self._worker.sickness is not Sickness.SLOW:
@@ -92,6 +93,13 @@ class Run:
             else:
                 self._after(world.step_us(), lambda: self._step(steps[kind]))
 
+    def _count_expensive_work(self) -> None:
+        stage = self._world.job(self._start.attempt.job).stage(self._start.attempt.stage)
+        if stage is not None and stage.is_expensive and self._start.earlier is None:
+            self._world.expensive_attempts[stage.name] += 1
+            self._world.model_loads[stage.name] += self._slot.model != stage.name
+            self._slot.model = stage.name
+
     @property
     def _outputs(self) -> Outputs:
         return self._world.outputs.at(self._worker.name)
@@ -114,6 +122,12 @@ class Run:
             worker.later(self._world.rng.randint(10, MS), slot.hear)
 
     def _ended(self, report: Ended) -> None:
+        worker = self._worker
+        if isinstance(report, MapResult) and worker.disk_bytes and worker.used_bytes > worker.disk_bytes:
+            del worker.blocks[self.token]
+            self._charge(EndCause.STORAGE)
+            free_bytes = worker.disk_bytes - worker.used_bytes
+            report = AttemptFailure(report.attempt, self.token, EndCause.STORAGE, "no space", free_bytes=free_bytes)
         self._slot.run, self._slot.failed = None, isinstance(report, AttemptFailure)
         if isinstance(report, MapResult) and self._world.job(report.attempt.job).has_checkpoint:
             self._world.checkpoint[report.token] = report.digest

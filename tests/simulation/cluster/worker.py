@@ -70,6 +70,7 @@ class Slot:
     killed: bool = False  # It is about to exit.
     width: int = 0
     gpus: tuple[str, ...] = ()
+    model: StageName | None = None  # The expensive stage that it ran last. It has room for only one model.
     run: Run | None = None
     failed: bool = False
     is_waiting: bool = False  # Its attempt waits for input.
@@ -97,12 +98,17 @@ class SimWorker(Actor):
         self.sickness: Sickness | None = None
         self.sick_attempts = 0  # The attempts that its sickness has affected.
         self.blocks: dict[Token, BlockOffer] = {}  # The disk.
+        self.disk_bytes: int | None = None  # Its size, if an attempt can fill it.
         self._disks = 0  # Number of disks lost.
 
     @property
     def directory(self) -> str:
         """The directory uuid, which changes with each disk. The world looks workers up by it."""
         return f"{self.name}.{self._disks}"
+
+    @property
+    def used_bytes(self) -> int:
+        return sum(block.bytes for block in self.blocks.values())
 
     def lose_disk(self) -> None:
         self.blocks.clear()
@@ -240,9 +246,9 @@ class SimWorker(Actor):
         if number != self._beats:
             return
         beat = WorkerHeartbeat(self.core.session, self.core.epoch, self.core.sequence, self.core.held())
-        if self.world.has_low_disk(self):
-            used_bytes = sum(block.bytes for block in self.blocks.values())
-            beat = msgspec.structs.replace(beat, lacking_bytes=max(0, used_bytes - LOW_DISK_BYTES))
+        if self.disk_bytes or self.world.has_low_disk(self):
+            low_bytes = self.disk_bytes * 3 // 4 if self.disk_bytes else LOW_DISK_BYTES
+            beat = msgspec.structs.replace(beat, lacking_bytes=max(0, self.used_bytes - low_bytes))
         beat_us = self.world.cluster_settings.session.heartbeat_ms * MS
 
         def answered(answer: msgspec.Struct) -> None:

@@ -10,6 +10,7 @@ bound.
 """
 
 import dataclasses
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.protocol.worker import MapOutputs
-from jobrunner.support.ids import JobId, job_id_from_number
+from jobrunner.support.ids import JobId, StageName, job_id_from_number
 from jobrunner.support.settings.structs import Settings
 from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.client import SimClient, SimJob
@@ -68,6 +69,10 @@ class ControlWorld(ConsensusWorld):
         self.check_s = draw.choice((0.05, 0.3))
         self.users: list[LockUser] = []
         self.users_end_us = 0
+        # When all masters support the latest feature level. In some runs, jobs begin under the first.
+        self.upgraded_us = 1_500 * MS if load is None and seed % 4 == 3 else 0
+        self.model_loads = Counter[StageName]()
+        self.expensive_attempts = Counter[StageName]()  # Those that began to call their functions.
         self.stopped: dict[str, str] = {}  # Masters stopped by the corruption check.
 
         self._draw = draw
@@ -221,21 +226,24 @@ class ControlWorld(ConsensusWorld):
                 repeat(rate, action, first=True)
         self.play(duration_us, proposals=0)
 
+    def submit(self, job: SimJob) -> None:
+        self._jobs[job.id] = job
+        self.clients[0].submit(job)
+
     def play_until_late(self, shape: str, stage_count: int) -> None:
         """Submit a job with many stages, and crash all workers once nine tenths of them are complete."""
         id = job_id_from_number(self.seed << 8 | 255)
         job = SimJob(
             id, "/large", maps=1, reduces=2, fickle=False, failures_max=4, graph=shape, stage_count=stage_count
         )
-        self._jobs[id] = job
         faults, self.faults = self.faults, ControlFaults()
-        self.clients[0].submit(job)
+        self.submit(job)
 
         def is_late() -> bool:
             record = self.masters[0].state.jobs.get(id)
             return record is not None and sum(stage.complete for stage in record.stages.values()) >= 0.9 * stage_count
 
-        assert self._run_until(stage_count * 1_000 * MS, is_late)
+        assert self.run_until(stage_count * 1_000 * MS, is_late)
         self.faults = faults
         self._crash_all_workers()
 
@@ -461,7 +469,7 @@ class ControlWorld(ConsensusWorld):
                 process.wake()
         self.note("faults end")
         start_us = self.now_us
-        if not self._run_until(bound_us, lambda: not self._unfinished()):
+        if not self.run_until(bound_us, lambda: not self._unfinished()):
             raise Broken(f"{bound_us // MS} ms without faults, still unfinished: {'; '.join(self._unfinished())}")
         self.note(f"everything is cleaned up after {(self.now_us - start_us) // MS} ms")
         self.history.check_logs([node.engine for node in self.healthy()])
@@ -475,7 +483,7 @@ class ControlWorld(ConsensusWorld):
     def _is_healthy(self, node: Master) -> bool:
         return not node.wiped and node.member not in self.stopped
 
-    def _run_until(self, bound_us: int, done: Callable[[], bool]) -> bool:
+    def run_until(self, bound_us: int, done: Callable[[], bool]) -> bool:
         end = self.now_us + bound_us
         while self.now_us < end:
             self.run(50 * MS)
