@@ -21,13 +21,12 @@ from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
-from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators, preserve_random_state
+from jobrunner.engine.functions.random_numbers import preserve_random_state
 from jobrunner.engine.graph.stages import JobGraph, Source, graph_of
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.runtime.outputs import OutputObserver
 from jobrunner.engine.runtime.user_code import UserCodeError
-from jobrunner.engine.shipping.packing.pickling import snapshot_of
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
@@ -117,10 +116,9 @@ def run_inline(
 
 
 def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
-    snapshot = snapshot_of(request.graph)  # All values that the job's functions can reach.
     with locked_temporary_directory() as root:
         # Planning advances the random generators. Restore them, since real workers would start from the earlier state.
-        with preserve_random_state(), adopting_generators(snapshot.generators.values()):
+        with preserve_random_state():
             built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{root}/output")))
         committer = committer_for(built.plan)
         committer.write_sentinel()
@@ -132,9 +130,6 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
                 local.run(built.plan)
         except UserCodeError as wrapper:
             raise wrapper.error from wrapper.error.__cause__
-
-    # Make the next run draw other random numbers.
-    advance_generators(snapshot.values())
     return local, written
 
 

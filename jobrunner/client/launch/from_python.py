@@ -15,6 +15,7 @@ from jobrunner.client.launch.progress import OnStatus, Outcome, RunStart
 from jobrunner.client.launch.progress_lines import PlainDisplay
 from jobrunner.client.launch.request import Launch
 from jobrunner.client.launch.run import run_embedded, run_job
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.storage.options import StorageOptions
 from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.run_options import (
@@ -38,19 +39,46 @@ if TYPE_CHECKING:
 _ADDRESS_LIST = re.compile(r"[^/]+:\d+")
 
 
+class QueryResult(msgspec.Struct, frozen=True):
+    """The result of a job whose records the program reads back."""
+
+    result: "JobResult"
+    classes: tuple[type, ...]  # The user's classes, which the records may refer to.
+
+
 def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult":
     """Run a job with options that already include the defaults of `configure`."""
+    return _result(_outcome(job, run_options))
+
+
+def run_query(
+    job: "JobDefinition", run_options: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool] | None" = None
+) -> QueryResult:
+    """Like `run_from_python`, but run the job in this process if its input `is_small`."""
+    outcome = _outcome(job, run_options) if is_small is None else _run_by_size(job, run_options, is_small)
+    result = _result(outcome)
+    if outcome.classes is not None:
+        return QueryResult(result, outcome.classes)
+
+    # Another run with this `job_id` has stored the records, so nothing has inspected the stages yet.
+    from jobrunner.engine.graph.stages import graph_of
+    from jobrunner.engine.shipping.packing.pickling import snapshot_of
+
+    with planning_lock():
+        return QueryResult(result, tuple(snapshot_of(graph_of(job)).classes))
+
+
+def _outcome(job: "JobDefinition", run_options: RunOptions) -> Outcome:
     from jobrunner.engine.graph.stages import graph_of
 
     urls = [source.urls for source in graph_of(job).sources]
     with expecting_run(run_options, urls=urls):
-        return _result(run_job(_python_launch(job, run_options), partial(_python_progress, run_options)))
+        return run_job(_python_launch(job, run_options), partial(_python_progress, run_options))
 
 
-def run_query(
+def _run_by_size(
     job: "JobDefinition", run_options: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
-) -> "JobResult":
-    """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
+) -> Outcome:
     with fast_imports():
         from jobrunner.client.launch.inline import execute_locally
     from jobrunner.client.submission.preparation import prepare
@@ -65,11 +93,11 @@ def run_query(
     with storage.applied():
         built = prepare(request, settings, slots=slots, one_host=True, in_place=True)
         if built.plan.executes_locally:
-            return _result(Outcome(execute_locally(built, settings), storage=storage))
+            return Outcome(execute_locally(built, settings), storage=storage, classes=())
 
     launch = msgspec.structs.replace(launch, load_job=lambda: request)
     outcome = run_embedded(launch, options, partial(_python_progress, run_options), built)
-    return _result(msgspec.structs.replace(outcome, storage=storage))
+    return msgspec.structs.replace(outcome, storage=storage)
 
 
 def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":

@@ -27,9 +27,8 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.pickling import register_classes
-from jobrunner.engine.functions.random_numbers import adopting_generators, preserve_random_state
+from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators, preserve_random_state
 from jobrunner.engine.functions.slot_state import new_slot
-from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest
@@ -39,8 +38,7 @@ from jobrunner.engine.runtime.user_code import describe_failure, is_debugger_qui
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 from jobrunner.engine.shipping.packing.isolation import Isolation
-from jobrunner.engine.shipping.packing.pickling import shipped_functions, snapshot_of
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+from jobrunner.engine.shipping.packing.pickling import shipped_functions
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
 from jobrunner.protocol.run_report import RunOutcome, RunReport
@@ -161,7 +159,8 @@ class LocalJob(LocalTasks):
     def __init__(self, built: BuiltJob) -> None:
         super().__init__(built)
         self._code = built.blobs[built.plan.code]
-        self._snapshot = snapshot_of(built.graph)
+        assert built.snapshot is not None
+        self._snapshot = built.snapshot
         self._isolation = Isolation(self._snapshot)
 
     def run(self, plan: JobPlan) -> None:
@@ -177,13 +176,17 @@ class LocalJob(LocalTasks):
     def _worker_environment(self) -> Iterator[None]:
         """Set up this process as a worker would, with the job's classes and side files."""
         register_classes(self._snapshot.classes)
-        with (
-            # Each task reseeds the generators.
-            preserve_random_state(),
-            adopting_generators(self._snapshot.generators.values()),
-            temporary_side_files(open_code(self._code).files),
-        ):
-            yield
+        try:
+            with (
+                # Each task reseeds the generators.
+                preserve_random_state(),
+                adopting_generators(self._snapshot.generators.values()),
+                temporary_side_files(open_code(self._code).files),
+            ):
+                yield
+        finally:
+            # The next run must draw other numbers.
+            advance_generators(self._snapshot.values())
 
     def _run_isolated(self, attempts: LocalAttempts, plan: JobPlan) -> None:
         def run_attempt(attempt: AttemptId, *, schemas: dict[str, str]) -> MapResult | OutputResult:
@@ -231,7 +234,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Ou
     built = plan_in_process(request, settings, slots=slots)
     local = LocalJob(built)
     status = _run_and_commit(local, built, settings)
-    return Outcome(status, output_format=request.graph.output_format, inline_error=local.error)
+    return Outcome(status, output_format=request.graph.output_format, inline_error=local.error, classes=built.classes)
 
 
 @planning_lock()
@@ -245,8 +248,10 @@ def plan_in_process(
 ) -> BuiltJob:
     """Plan the same tasks as a real run, but without keeping finished work. A `target` replaces the output."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
-    with unless_repeated(request, settings), _isolate_sampling(request.graph):
-        return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)
+    with unless_repeated(request, settings):
+        return prepare(
+            request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target, is_inline=True
+        )
 
 
 def _run_and_commit(local: LocalTasks, built: BuiltJob, settings: Settings) -> JobStatus:
@@ -272,18 +277,6 @@ def _run_and_commit(local: LocalTasks, built: BuiltJob, settings: Settings) -> J
 
     local.tally.traffic = traffic.since(traffic_before)
     return _status(built, local, outcome)
-
-
-@contextmanager
-def _isolate_sampling(job: JobGraph) -> Iterator[None]:
-    """Isolate planning like a task if it calls the map function on a sample, so that no state leaks into the tasks."""
-    if not job.samples_input or job.keeps_processes:
-        yield
-        return
-    isolation = Isolation(CapturedGlobals([source.map for source in job.sources], job.module))
-    with isolation.task():
-        yield
-    isolation.check_remaining()
 
 
 def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError | None:

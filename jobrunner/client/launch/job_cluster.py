@@ -178,7 +178,7 @@ def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -
             cluster.job_committed(built.plan.resume.lineage)
         if status.cleaned_up:
             cluster.job_cleaned_up()
-        return Outcome(status, output_format=built.plan.output.format)
+        return Outcome(status, output_format=built.plan.output.format, classes=built.classes)
     if cluster.is_deleted:
         raise ClusterUnavailable(f"job {status.id} is {status.state}")
 

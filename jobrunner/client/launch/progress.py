@@ -34,6 +34,7 @@ class Outcome(msgspec.Struct, frozen=True):
     kept_directory: Path | None = None  # The directory of the job's own cluster, if the job did not commit.
     storage: StorageOptions = DEFAULT_STORAGE  # For reading the job's input and output.
     inline_error: BaseException | None = None  # What a task has raised in this process, with its live frames.
+    classes: tuple[type, ...] | None = None  # See `BuiltJob`. None if this run has only found another one.
 
 
 OnStatus = Callable[["JobStatus"], None]

@@ -101,14 +101,14 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
 
     cluster = remote_cluster(client)
     request = launch.load_job()
-    handle = submit(cluster, request)
+    handle, classes = submit(cluster, request)
     with progress(RunStart(request, ui_url=cluster.connection.ui_url)) as on_status:
         if is_temporary_output(request.output):
             # The caller deletes this output next, so all tasks must have ended.
             wait_for_job(handle, on_status, cleans_up=lambda _: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=cluster.connection.options)
     return msgspec.structs.replace(
-        outcome, output_format=request.graph.output_format, storage=cluster.storage_options()
+        outcome, output_format=request.graph.output_format, storage=cluster.storage_options(), classes=classes
     )
 
 

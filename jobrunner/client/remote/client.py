@@ -164,7 +164,8 @@ class Client:
             OutputBusy: Another job is writing the same output.
         """
         check_names(SubmitOptions, options)
-        return submit(self._cluster, make_request(job, **options))
+        handle, _ = submit(self._cluster, make_request(job, **options))
+        return handle
 
     def job(self, id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.

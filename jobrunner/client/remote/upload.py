@@ -50,13 +50,16 @@ _CHUNK_BYTES = 1 << 18
 _SUBMIT_TRIES = 3
 
 
-def submit(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
-    """Submit a job to a cluster, or return a run of it that is in progress. Raises as `prepare` and `send` do."""
+def submit(cluster: RemoteCluster, request: JobRequest) -> "tuple[JobHandle, tuple[type, ...] | None]":
+    """Submit a job to a cluster, and return it with its `BuiltJob.classes`. Raises as `prepare` and `send` do.
+
+    If another run of the job is in progress or has committed, there are no classes.
+    """
     with cluster.storage_options().applied():
         return _plan_and_send(cluster, request)
 
 
-def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
+def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> "tuple[JobHandle, tuple[type, ...] | None]":
     from jobrunner.client.submission.preparation import prepare  # Lazy, because most commands submit no job.
 
     def is_active(other: JobId) -> bool:
@@ -73,7 +76,7 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
     warn_of_other_hash_seed(request.graph)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
     if running := _find_running(cluster, request):
-        return running
+        return running, None
 
     slots = cache(cluster.slots)
     try:
@@ -89,14 +92,14 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
     except IdleRun as idle:
         # There is nothing to do, so the masters only record the run.
         cluster.connection.call(idle.submission(), SubmitResponse)
-        return cluster.job(request.job)
+        return cluster.job(request.job), None
 
     try:
-        return send(cluster, built)
+        return send(cluster, built), built.classes
     except OutputBusy:
         if running := _find_running(cluster, request):
             # Another run was submitted during the planning.
-            return running
+            return running, None
         raise
 
 

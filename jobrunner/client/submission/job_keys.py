@@ -60,8 +60,10 @@ def _params_digest(params: Mapping[str, object], limit: int) -> str:
 def _code_digest(graph: JobGraph) -> str:
     """Hash the user's code and the values that it can reach."""
     functions = list(graph.user_functions())
+    # The digest precedes planning and is stored, so it cannot use the snapshot of the compiled stages.
     snapshot = CapturedGlobals(functions, graph.module)
-    parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
+    fingerprints = [*map(snapshot.fingerprint, snapshot.codes), *snapshot.value_fingerprints()]
+    parts = {fingerprint.hex() for fingerprint in fingerprints}
     # Functions of installed packages are identified by name. A dataset is identified by a summary of its operations,
     # because the functions that the operations compile to vary with the input.
     function_names = (getattr(function, "__qualname__", type(function).__name__) for function in functions)

@@ -7,7 +7,8 @@ result. Modules that only some jobs need are imported lazily.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -30,12 +31,14 @@ from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, shown_url
-from jobrunner.engine.functions.random_numbers import draw_seeds
+from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators, draw_seeds
+from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob, ShippedCode, build_job, build_plan
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision
-from jobrunner.engine.shipping.packing.pickling import has_user_code, pack_job, snapshot_of
+from jobrunner.engine.shipping.packing.isolation import Isolation
+from jobrunner.engine.shipping.packing.pickling import may_have_user_code, pack_job, snapshot_of
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.support.settings.structs import Settings
@@ -65,6 +68,7 @@ def prepare(
     in_place: bool = False,
     stores: "Callable[[str, str], ClusterStores] | None" = None,
     target: "OutputTarget | None" = None,
+    is_inline: bool = False,
 ) -> BuiltJob:
     """Check a run's output, list its input, pack its code and plan it.
 
@@ -72,7 +76,7 @@ def prepare(
     workers run on this machine. Otherwise `spans_hosts` tells whether they may run on several.
     `stores` returns the cluster's stores of finished work for a user and an output.
     A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the user's Python packages
-    where they are on this machine, so their files are not shipped.
+    where they are on this machine, so their files are not shipped. With `is_inline`, the tasks run in this process.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
@@ -93,13 +97,23 @@ def prepare(
     spools = BlobSpools(settings.limits.job_data_bytes_max)
     division = divide_input(request, settings, planned_slots, spools)
 
-    # 5. Pack the code.
-    code, is_local = _pack_code(
-        request, settings, division, spools, resumption, output_url=target.url, in_place=in_place
-    )
+    # 5. Inspect the code, and pack it. All later steps use this snapshot, since other threads may change the globals.
+    snapshot = None
+    is_local = request.is_small is not None and request.is_small(division.files)
+    if not is_local or may_have_user_code(request.graph):
+        snapshot = _snapshot_with_inputs(request, division, output_url=target.url)
+        # Classes of in-memory input are user code: tasks may call their methods.
+        is_local = is_local and not snapshot.classes
+    code = ShippedCode(bundle=b"", spools=spools, snapshot=snapshot)
+    if snapshot is not None and not is_local:
+        code = _pack_code(request, settings, snapshot, spools, resumption, in_place=in_place)
+        # The next run must draw other numbers. Inline tasks start from the present state, so they do this themselves.
+        if not is_inline:
+            advance_generators(snapshot.values())
 
     # 6. Size the shuffles.
-    shuffle = choose_shuffle(request, settings, division, resumption, bundle=code.bundle, slots=planned_slots)
+    with _isolated_sampling(request.graph, snapshot) if is_inline and snapshot else nullcontext():
+        shuffle = choose_shuffle(request, settings, division, resumption, bundle=code.bundle, slots=planned_slots)
     has_own_reducers = request.graph.has_reduce and in_place and not is_local
     shuffle = with_known_memory(shuffle, settings, slots, one_host=one_host, shares_settings=has_own_reducers)
     if not one_host:
@@ -148,23 +162,32 @@ def _snapshot_with_inputs(request: JobRequest, division: InputDivision, *, outpu
 def _pack_code(
     request: JobRequest,
     settings: Settings,
-    division: InputDivision,
+    snapshot: CapturedGlobals,
     spools: BlobSpools,
     resumption: "Resumption",
     *,
-    output_url: str,
     in_place: bool,
-) -> tuple[ShippedCode, bool]:
-    """Return the job's code, and whether it executes locally, which needs little input and no user code."""
-    # Classes of in-memory input are user code: tasks may call their methods.
-    if request.is_small is not None and request.is_small(division.files) and not has_user_code(request.graph):
-        return ShippedCode(bundle=b"", spools=spools), True
-
-    snapshot = _snapshot_with_inputs(request, division, output_url=output_url)
+) -> ShippedCode:
     bytes_max = settings.limits.job_bytes_max
     bundle = pack_job(request.graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=bytes_max)
     resumption.read_code(request.graph, snapshot, bundle)
-    return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds()), False
+    return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds(), snapshot=snapshot)
+
+
+@contextmanager
+def _isolated_sampling(job: JobGraph, snapshot: CapturedGlobals) -> Iterator[None]:
+    """Isolate the block like a task if it calls the map function on a sample, so that no state leaks into the tasks."""
+    if not job.samples_input:
+        yield
+        return
+    with adopting_generators(snapshot.generators.values()):
+        if job.keeps_processes:
+            yield
+            return
+        isolation = Isolation(snapshot)
+        with isolation.task():
+            yield
+        isolation.check_remaining()
 
 
 def _for_delivery(plan: JobPlan, settings: Settings, spools: BlobSpools, *, is_local: bool) -> JobPlan:

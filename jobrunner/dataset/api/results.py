@@ -6,10 +6,7 @@ submitter reads and deletes. `materialize` keeps such an output while something 
 
 from __future__ import annotations
 
-import base64
-import json
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -20,7 +17,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input, Job, job_from_graph
-from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
@@ -37,6 +33,7 @@ from jobrunner.data.storage.planning_cache import planning_cache_scope
 from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
+from jobrunner.dataset.api.collected_records import load_records
 from jobrunner.dataset.api.local_execution import (
     SMALL_BYTES_MAX,
     cluster_choice,
@@ -69,11 +66,9 @@ from jobrunner.dataset.plan.nodes import (
     whole_plan,
 )
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve
-from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.graph.stages import graph_of
 from jobrunner.engine.runtime.user_code import describe_failure
-from jobrunner.engine.shipping.bundle import MAIN_ALIAS
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.default_options import configured_options, with_defaults
 from jobrunner.protocol.host import default_slots
@@ -98,6 +93,7 @@ from jobrunner.support.system.portability import machine_bytes, private_bytes
 from jobrunner.support.system.time_limit import OutOfTime, time_limit, within_time_limit
 
 if TYPE_CHECKING:
+    from jobrunner.client.launch.from_python import QueryResult
     from jobrunner.client.remote.handle import JobResult
 
 T = TypeVar("T")
@@ -230,7 +226,7 @@ class Runs:
         with _running_query(self._node, options):
             plan = _resolve_query(self._node, options, needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
-            return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
+            return self._read_back(compiled, options, lambda query: sum(map(int, query.result.results())))
 
     @traffic.planning()
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
@@ -283,13 +279,14 @@ class Runs:
                     compiled = compile_plan(plan, "encoded", "lines", is_ordered=True)
                 origin = _origin_of(self._node, compiled, options)
 
-            result = self._run_job(compiled, options, cleanup.enter_context(_with_output(options)))
+            query = self._run_job(compiled, options, cleanup.enter_context(_with_output(options)))
+            result = query.result
             # With `job_id`, an earlier run may have stored the records.
             if result.report.committed_by != result.id:
                 origin = replace(origin, unknown_versions=tuple(snapshot.location for snapshot in origin.snapshots))
 
             origin = replace(origin, owners=(StoredResult(result.output, cleanup.pop_all()),))
-            return _plan_of_stored(compiled, result.output, call, origin, whole_plan(self._node))
+            return _plan_of_stored(compiled, query, call, origin, whole_plan(self._node))
 
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.is_typed(plan.root):
@@ -298,9 +295,9 @@ class Runs:
             ]
         compiled = compile_plan(plan, "pickles", "lines", is_collected=True)
 
-        def read(result: JobResult) -> list[Any]:
-            _check_fits(result, as_objects=True)
-            return _unpickle(job_from_graph(compiled.graph), result.report.committed_by, list(result.results()))
+        def read(query: QueryResult) -> list[Any]:
+            _check_fits(query.result, as_objects=True)
+            return load_records(list(query.result.results()), query.classes, query.result)
 
         return self._read_back(compiled, options, read)
 
@@ -309,34 +306,36 @@ class Runs:
 
         format = _lossless_format(plan)
 
-        def read(result: JobResult) -> pa.Table:
-            _check_fits(result, as_objects=as_objects)
-            return pa.RecordBatchReader.from_stream(open_output(result.output, format=format)).read_all()
+        def read(query: QueryResult) -> pa.Table:
+            _check_fits(query.result, as_objects=as_objects)
+            return pa.RecordBatchReader.from_stream(open_output(query.result.output, format=format)).read_all()
 
         compiled = compile_plan(plan, "rows", format, is_collected=True)
         return self._read_back(compiled, options, read)
 
-    def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
+    def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[QueryResult], T]) -> T:
         """Run a job, and call `read` on its result before the temporary output is deleted."""
         with _with_output(options) as job_options:
             return read(self._run_job(compiled, options, job_options))
 
-    def _run_job(self, compiled: CompiledPlan, options: CollectOptions, job_options: dict[str, Any]) -> JobResult:
+    def _run_job(self, compiled: CompiledPlan, options: CollectOptions, job_options: dict[str, Any]) -> QueryResult:
         """Run a query with the user's `options`. `job_options` are the same, but always have an output."""
+        from jobrunner.client.launch.from_python import run_query
+
         job = job_from_graph(
             compiled.graph, outputs=compiled.graph.named_outputs, **select_options(TaskOptions, options)
         )
         try:
             if needs_cluster(self._node, options):
-                result = _run(job, job_options)
+                query = run_query(job, _run_options(job, job_options))
             else:
-                result = _run_by_size(job, compiled.optimized, job_options)
+                query = _run_by_size(job, compiled.optimized, job_options)
         except TaskError as error:
             if error.fields.get("is_output_denied") and not options.get("output"):
                 raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
             raise
-        self._remember(compiled, result)
-        return result
+        self._remember(compiled, query.result)
+        return query
 
     def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
         # Otherwise there was nothing to run.
@@ -398,11 +397,11 @@ def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> P
     )
 
 
-@planning_lock()
-def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite, origin: Provenance, origin_plan: Node) -> Node:
+def _plan_of_stored(
+    compiled: CompiledPlan, query: QueryResult, call: CallSite, origin: Provenance, origin_plan: Node
+) -> Node:
     """Return a plan that reads the output of `Runs.materialize`."""
-    from jobrunner.engine.shipping.packing.pickling import snapshot_of
-
+    url = query.result.output
     read = partial(ReadNode, call, (), origin=origin, origin_plan=origin_plan)
     schema = compiled.optimized.row_schemas[compiled.optimized.root]
     if not schema.is_open:
@@ -416,7 +415,7 @@ def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite, origin: Pr
     decoded = partial(DecodeNode, call, (lines,), limits=CallLimits(), stored_schema=schema, fields=fields)
     if compiled.gives_batches:
         return decoded(method="map_batches", function=decode_batches)
-    return decoded(method="map", function=RecordDecoder(snapshot_of(compiled.graph).classes))
+    return decoded(method="map", function=RecordDecoder(query.classes))
 
 
 @contextmanager
@@ -448,7 +447,7 @@ def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
     return TemporaryUrl("")
 
 
-def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobResult:
+def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> QueryResult:
     """Run a query in this process if it is small, and otherwise on an embedded cluster."""
     from jobrunner.client.launch.from_python import run_query
 
@@ -457,7 +456,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     # The budget that is left for the sources without a schema.
     spare_bytes = SMALL_BYTES_MAX - typed_bytes
     if spare_bytes < 0 or looks_large(schemaless_reads):
-        return _run(job, options)
+        return run_query(job, _run_options(job, options))
 
     def is_small(inputs: Sequence[PlannedInput]) -> bool:
         more_bytes = schemaless_bytes(job, inputs)
@@ -468,7 +467,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     if schemaless_reads:
         return run_query(job, _run_options(job, options), is_small)
     if not is_small(()):
-        return _run(job, options)
+        return run_query(job, _run_options(job, options))
 
     # The query will run in this process, where more tasks would only run in sequence.
     return run_query(job, _run_options(job, {"mappers": 1, **options, "slots": 1}), lambda inputs: True)
@@ -510,23 +509,6 @@ def _scan_in_process(plan: ResolvedPlan, limit: LimitNode) -> pa.Table:
             error.add_note(f"the record was {record}")
         raise
     return pa.Table.from_batches(batches, plan.arrow_schema(limit))
-
-
-@planning_lock()
-def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
-    """Decode lines of Base64 pickles. They refer to classes by numbers, which a header in each part defines."""
-    from jobrunner.engine.shipping.packing.pickling import snapshot_of
-
-    if not lines:
-        return []
-    headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
-    # A header starts with a job id. The header of the committing job also applies to parts reused from earlier runs.
-    _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
-    register_classes(snapshot_of(graph_of(job)).classes)
-    order_classes(tuple(order), memo_size)
-    # Workers import `__main__` under this alias.
-    sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])
-    return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
 
 
 # --- descriptions ----------------------------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ from jobrunner.dataset.operators.origins import slice_with_origin, task_cursor, 
 from jobrunner.dataset.operators.records.copies import BATCH_RECORDS, copied_lists
 from jobrunner.dataset.plan.graph import Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, UnknownSplit, task
-from jobrunner.engine.functions.pickling import RowPickler, class_order
+from jobrunner.engine.functions.pickling import RowPickler, class_names, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes, is_expensive
 from jobrunner.engine.functions.user_function import (
@@ -720,11 +720,12 @@ class BatchesToOutput(OnBatches, frozen=True):
 
 
 class ToPickles(Operator, frozen=True):
-    """Emit each record as a line with its pickle in Base64. The first line also has the job id and class numbers."""
+    """Emit each record as a line with its pickle in Base64. The first line also describes the job's classes."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
-        # Pickles refer to the job's classes by number.
-        header = msgspec.json.encode([task().job, *class_order()])
+        # Pickles refer to the job's classes by number. Clients of 0.1.0 expect a header of three items.
+        writer = "\t".join([task().job, *class_names()])
+        header = msgspec.json.encode([writer, *class_order()])
         lines = map(base64.b64encode, map(RowPickler().dump, items))
         first = (b"%b %b" % (header, line) for line in islice(lines, 1))
         return zip(chain(first, lines), repeat(""))

@@ -40,6 +40,7 @@ from zoneinfo import ZoneInfo
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.support.dates import Standard
+from jobrunner.support.errors import NonRetryableError
 
 _COMMON_OBJECTS = (set, frozenset, Decimal, Standard.date, Standard.datetime, timedelta, timezone, UTC, ZoneInfo)
 
@@ -520,6 +521,26 @@ def portable_names(classes: Sequence[type]) -> dict[str, type]:
     return named
 
 
+def field_names_of(cls: type) -> list[str]:
+    if issubclass(cls, tuple):
+        return list(getattr(cls, "_fields", ()))
+    return list(getattr(cls, "__dataclass_fields__", ()))
+
+
+def class_names() -> list[str]:
+    """Return the names by which a later run finds the registered classes, which it may reach in another order.
+
+    A name includes the fields, because rows store them by position.
+    """
+    counts = Counter[str]()
+    names = {}
+    for cls in sorted(_registered_classes, key=lambda cls: str(cls.__module__)):
+        name = f"{cls.__qualname__}({', '.join(field_names_of(cls))})"
+        names[id(cls)] = name + "'" * counts[name]
+        counts[name] += 1
+    return [names[id(cls)] for cls in _registered_classes]
+
+
 def _portable_class(name: str) -> NoReturn:
     raise AssertionError(f"only load_portable() can find the class {name}")
 
@@ -554,7 +575,19 @@ class _PortableUnpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        return self.classes.__getitem__ if found is _portable_class else found
+        return self._class_named if found is _portable_class else found
+
+    def _class_named(self, name: str) -> type:
+        if name not in self.classes:
+            raise NonRetryableError(missing_classes_message([name.rpartition(" ")[0]]))
+        return self.classes[name]
+
+
+def missing_classes_message(names: Sequence[str]) -> str:
+    return (
+        f"an earlier run has stored objects of the class {' or '.join(names)}, which has changed, or which the "
+        "functions no longer use; run them again with another job_id and output"
+    )
 
 
 def load_portable(data: bytes, classes: Mapping[str, type]) -> object:

@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.engine.functions.pickling import field_names_of
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.resume.records import digest
@@ -116,7 +117,7 @@ class JobFingerprinter:
         It includes the fields of a dataclass or named tuple, because shuffle rows store them by position.
         """
         classes = self.snapshot.classes
-        names = [f"{cls.__module__}.{cls.__qualname__}{_field_names(cls) or ''}" for cls in classes]
+        names = [f"{cls.__module__}.{cls.__qualname__}{field_names_of(cls) or ''}" for cls in classes]
         counts = Counter(names)
         seen = Counter[str]()
         for number, cls in enumerate(classes):
@@ -158,12 +159,6 @@ class JobFingerprinter:
             digests[name] = self._packages[name].digest
             unread += self._packages[name].imports
         return digests
-
-
-def _field_names(cls: type) -> list[str]:
-    if issubclass(cls, tuple):
-        return list(getattr(cls, "_fields", ()))
-    return list(getattr(cls, "__dataclass_fields__", ()))
 
 
 # --- top-level statements --------------------------------------------------------------------------------------------

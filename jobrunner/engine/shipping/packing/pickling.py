@@ -21,7 +21,6 @@ import msgspec
 import jobrunner
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.engine.functions.random_numbers import advance_generators
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.graph.stages import JobGraph
@@ -57,7 +56,6 @@ def pack_job(
     """Serialize the job's functions and everything they ship with. Large files become blobs in `spools`.
 
     With `in_place`, tasks use the original files of packages, so only the code ships.
-    The job's global random generators are advanced afterwards, so that its next run gets different numbers.
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
     snapshot = snapshot or snapshot_of(job)
@@ -108,9 +106,7 @@ def pack_job(
         reuse_processes=job.keeps_processes,
         release=jobrunner.__version__,
     )
-    packed = _pack_with_values(job, bundle, snapshot, bytes_max=bytes_max)
-    advance_generators(snapshot.values())
-    return packed
+    return _pack_with_values(job, bundle, snapshot, bytes_max=bytes_max)
 
 
 def _pack_with_values(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals, *, bytes_max: int) -> bytes:
@@ -150,13 +146,12 @@ def snapshot_of(job: JobGraph) -> CapturedGlobals:
     return CapturedGlobals(shipped_functions(job), job.module)
 
 
-def has_user_code(job: JobGraph) -> bool:
-    """Return whether a job refers to a class that is not installed. For most jobs, this needs no snapshot."""
-    finder = _ForeignCodeFinder(io.BytesIO())
+def may_have_user_code(job: JobGraph) -> bool:
+    """Return False if a job has only our own functions and classes. This is much faster than a snapshot."""
     with contextlib.suppress(Exception):
-        finder.dump(shipped_functions(job))
+        _ForeignCodeFinder(io.BytesIO()).dump(shipped_functions(job))
         return False
-    return bool(snapshot_of(job).classes)
+    return True
 
 
 class _ForeignCodeFinder(pickle.Pickler):

@@ -475,6 +475,9 @@ class CapturedGlobals(Fingerprinter):
         """Return the globals and class attributes that the roots can reach."""
         return [reached.value for reached in self._values.values()]
 
+    def value_fingerprints(self) -> list[bytes]:
+        return [reached.fingerprint for reached in self._values.values()]
+
     def described_values(self) -> list[tuple[str, object]]:
         """Return each of the `values` with its description, such as "global 'TOTAL' of __main__"."""
         return [(self._describe(reached), reached.value) for reached in self._values.values()]
