@@ -8,6 +8,7 @@ import errno
 import os
 import shutil
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -26,8 +27,10 @@ _RESERVE_DIVISOR = 10
 _RESERVE_BYTES_MIN = 16 << 20
 _RESERVE_BYTES_MAX = 1 << 30
 
-# Deleting less than this would not relieve a disk, and it may hold many paid answers.
-_RELIEF_BYTES_MIN = 1 << 20
+# A full disk spares recent work of a hundredth of its size, up to this limit. It would gain little from deleting that,
+# and a few kilobytes can hold many paid answers.
+_SPARED_DIVISOR = 100
+_SPARED_BYTES_MAX = 100 << 20
 
 
 class _Usage(msgspec.Struct):
@@ -103,13 +106,23 @@ def prune(root: str, limits: ResumeSection, *, is_full: bool = False) -> None:
         bytes_max = limits.bytes_max or ResumeSection().bytes_max
         excess = sum(usage.bytes for usage in usages) - bytes_max
         expired_at = time.time() - limits.expiry_ms / 1000
-        for usage in sorted(usages, key=lambda usage: usage.written_at):
+        usages.sort(key=lambda usage: usage.written_at)
+        spared = set(_spared_paths(root, reversed(usages)))
+        for usage in usages:
             is_expired = usage.written_at < expired_at and not usage.is_in_use
-            would_relieve = usage.bytes >= _RELIEF_BYTES_MIN or _lacks_inodes(os.statvfs(root))
-            if is_expired or (would_relieve and (is_full or is_disk_nearly_full(root))):
+            if is_expired or (usage.path not in spared and (is_full or is_disk_nearly_full(root))):
                 excess -= _shrink(usage, usage.bytes)
             elif excess > 0:
                 excess -= _shrink(usage, excess)
+
+
+def _spared_paths(root: str, newest_first: Iterable[_Usage]) -> Iterator[str]:
+    disk = os.statvfs(root)
+    bytes_left = min(disk.f_blocks * disk.f_frsize // _SPARED_DIVISOR, _SPARED_BYTES_MAX)
+    for usage in newest_first:
+        if usage.bytes <= bytes_left and not _lacks_inodes(disk):
+            bytes_left -= usage.bytes
+            yield usage.path
 
 
 def expire(root: str, limits: ResumeSection) -> None:

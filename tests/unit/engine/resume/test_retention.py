@@ -10,13 +10,16 @@ from jobrunner.engine.resume import retention
 from jobrunner.engine.resume.stores import DirectoryStore, scope_of
 from jobrunner.support.settings.structs import ResumeSection
 
+LARGE_BYTES = 200 << 20  # More than any full disk spares. The files are sparse.
+
 
 def lineage(root: Path, number: int, *sizes: int, age_s: float = 0, output: str = "out") -> Path:
     path = root / f"{scope_of('ann', output)}{number:020x}"
     path.mkdir(parents=True)
     (path / "run.jsonl").write_bytes(b"\nrecord")
     for at, size in enumerate(sizes):
-        (path / f"run.1.{at}").write_bytes(bytes(size))
+        with open(path / f"run.1.{at}", "wb") as file:
+            file.truncate(size)
     os.utime(path, (time.time() - age_s,) * 2)
     return path
 
@@ -45,7 +48,7 @@ def test_work_expires(tmp_path: Path, delete: object) -> None:
 
 
 def test_short_disk_deletes_all_but_the_files_of_running_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    failed, running = lineage(tmp_path, 1, 1 << 20), lineage(tmp_path, 2, 10, 1 << 20)
+    failed, running = lineage(tmp_path, 1, LARGE_BYTES), lineage(tmp_path, 2, 10, LARGE_BYTES)
     os.link(running / "run.1.0", tmp_path / "block")
     monkeypatch.setattr(retention, "is_disk_nearly_full", lambda path: True)
     retention.prune(str(tmp_path), ResumeSection())
@@ -53,7 +56,7 @@ def test_short_disk_deletes_all_but_the_files_of_running_jobs(tmp_path: Path, mo
 
 
 def test_full_disk_does_not_cost_work_that_takes_a_few_kilobytes(tmp_path: Path) -> None:
-    answers, shuffle = lineage(tmp_path, 1, 5_000, age_s=60), lineage(tmp_path, 2, 1 << 20)
+    answers, shuffle = lineage(tmp_path, 1, 5_000, age_s=60), lineage(tmp_path, 2, LARGE_BYTES)
     retention.prune(str(tmp_path), ResumeSection(), is_full=True)
     assert (answers.exists(), shuffle.exists()) == (True, False)
 
