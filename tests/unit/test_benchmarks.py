@@ -83,7 +83,7 @@ def test_fault_table_shows_a_loss_in_one_round_of_three() -> None:
 
     views, repeats = full_tables(samples, ["system", "other"])
 
-    assert views[1:] == [["system", "nothing or **an error**"], ["other", ""]]
+    assert views[1:] == [["system", "nothing or **an error**"], ["other", "no worker process"]]
     assert repeats[1] == ["system", "0% or 0%, **and then 25% new**"]
 
 

@@ -1200,5 +1200,6 @@ def test_only_variables_that_were_looked_up_are_compared(
 def test_resume_without_work_suggests_more_tasks_if_there_is_one(
     project: Project, mappers: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    project.write("flow.py", FLOW)
     project.plan(resume=True, mappers=mappers)
     assert ("mappers= divides it" in caplog.text) == (mappers == 1)
