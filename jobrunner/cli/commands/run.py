@@ -129,7 +129,8 @@ def submit(where: ClusterOptions, arguments: JobArguments, config: ConfigOpt = N
 
     with open_client(where, config=config, sets=sets or []) as client:
         request = _load_request(arguments, output=arguments.options["output"])
-        print(submission.submit(remote_cluster(client), request).id)
+        handle, _ = submission.submit(remote_cluster(client), request)
+        print(handle.id)
 
 
 @takes_cluster
