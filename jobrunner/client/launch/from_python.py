@@ -3,7 +3,6 @@
 import os
 import re
 import sys
-from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -13,11 +12,9 @@ import msgspec
 from jobrunner.client.launch.cluster_start import expecting_run, tasks_need_this_hash_seed
 from jobrunner.client.launch.progress import OnStatus, Outcome, RunStart
 from jobrunner.client.launch.progress_lines import PlainDisplay
-from jobrunner.client.launch.request import Launch
-from jobrunner.client.launch.run import run_embedded, run_job
+from jobrunner.client.launch.request import Launch, LocalQuery
+from jobrunner.client.launch.run import run_job
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.data.storage.options import StorageOptions
-from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.run_options import (
     LaunchOptions,
     RunOptions,
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobResult
     from jobrunner.engine.graph.stages import JobDefinition
-    from jobrunner.support.spec.plan_values import PlannedInput
 
 _ADDRESS_LIST = re.compile(r"[^/]+:\d+")
 
@@ -51,11 +47,9 @@ def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult
     return _result(_outcome(job, run_options))
 
 
-def run_query(
-    job: "JobDefinition", run_options: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool] | None" = None
-) -> QueryResult:
-    """Like `run_from_python`, but run the job in this process if its input `is_small`."""
-    outcome = _outcome(job, run_options) if is_small is None else _run_by_size(job, run_options, is_small)
+def run_query(job: "JobDefinition", run_options: RunOptions, local_query: LocalQuery | None) -> QueryResult:
+    """Like `run_from_python`, for a job that a `local_query` may keep in this process."""
+    outcome = _outcome(job, run_options, local_query)
     result = _result(outcome)
     if outcome.classes is not None:
         return QueryResult(result, outcome.classes)
@@ -68,36 +62,16 @@ def run_query(
         return QueryResult(result, tuple(snapshot_of(graph_of(job)).classes))
 
 
-def _outcome(job: "JobDefinition", run_options: RunOptions) -> Outcome:
+def _outcome(job: "JobDefinition", options: RunOptions, local_query: LocalQuery | None = None) -> Outcome:
     from jobrunner.engine.graph.stages import graph_of
 
+    if local_query is not None and local_query.is_small is None:
+        # More tasks would only run in sequence.
+        options = {"mappers": 1, **options, "slots": 1}
+
     urls = [source.urls for source in graph_of(job).sources]
-    with expecting_run(run_options, urls=urls):
-        return run_job(_python_launch(job, run_options), partial(_python_progress, run_options))
-
-
-def _run_by_size(
-    job: "JobDefinition", run_options: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
-) -> Outcome:
-    with fast_imports():
-        from jobrunner.client.launch.inline import execute_locally
-    from jobrunner.client.submission.preparation import prepare
-
-    launch = _python_launch(job, run_options)
-    options = resolve_options(LaunchOptions, launch.options)
-    settings = launch.load_settings()
-    request = msgspec.structs.replace(launch.load_job(), is_small=is_small)
-    slots = partial(default_slots, settings, slots=options["slots"])
-
-    storage = StorageOptions(settings.storage)
-    with storage.applied():
-        built = prepare(request, settings, slots=slots, one_host=True, in_place=True)
-        if built.plan.executes_locally:
-            return Outcome(execute_locally(built, settings), storage=storage, classes=())
-
-    launch = msgspec.structs.replace(launch, load_job=lambda: request)
-    outcome = run_embedded(launch, options, partial(_python_progress, run_options), built)
-    return msgspec.structs.replace(outcome, storage=storage)
+    with nullcontext() if local_query else expecting_run(options, urls=urls):
+        return run_job(_python_launch(job, options, local_query), partial(_python_progress, options))
 
 
 def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":
@@ -114,7 +88,7 @@ def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":
     return Client.from_dir(cluster, settings=options.get("settings"))
 
 
-def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
+def _python_launch(job: "JobDefinition", options: RunOptions, local_query: LocalQuery | None) -> Launch:
     with fast_imports():
         from jobrunner.client.submission.requests import make_request
         from jobrunner.engine.graph.stages import graph_of
@@ -129,6 +103,7 @@ def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
         load_job=lambda: make_request(job, **select_options(SubmitOptions, options)),
         shares_hash_seed=partial(tasks_need_this_hash_seed, graph_of(job)),
         keeps_cluster=True,
+        local_query=local_query,
     )
 
 

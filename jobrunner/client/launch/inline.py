@@ -68,6 +68,7 @@ class LocalTasks(ABC):
 
     def __init__(self, built: BuiltJob) -> None:
         self._job = built.graph
+        self._classes = built.classes
         self._submit = built.submit
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputResult] = {}
@@ -138,14 +139,14 @@ class LocalTasks(ABC):
 
 
 class LocalExecution(LocalTasks):
-    """A job without user code. It is not isolated, since that would undo changes made by other threads."""
+    """A job without the user's functions. It is not isolated, since that would undo changes made by other threads."""
 
     # Any other exception comes from a signal handler.
     task_errors = Exception
 
     def run(self, plan: JobPlan) -> None:
         # The classes of an earlier job would change how rows are pickled.
-        register_classes(())
+        register_classes(self._classes)
         with self._attempts(plan) as attempts, new_slot():
             self._run_stages(attempts.run, attempts, plan)
 
@@ -175,7 +176,7 @@ class LocalJob(LocalTasks):
     @contextmanager
     def _worker_environment(self) -> Iterator[None]:
         """Set up this process as a worker would, with the job's classes and side files."""
-        register_classes(self._snapshot.classes)
+        register_classes(self._classes)
         try:
             with (
                 # Each task reseeds the generators.

@@ -1,6 +1,6 @@
 """What Python and the command line pass to `run_job`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
@@ -14,6 +14,15 @@ from jobrunner.support.settings.structs import Settings
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.engine.planner.request import JobRequest
+    from jobrunner.support.spec.plan_values import PlannedInput
+
+
+class LocalQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """A dataset's offer to run a job in this process. The job calls none of the user's functions."""
+
+    # Judges the input once it is listed. None if it is known to be small, so that one task is enough.
+    is_small: "Callable[[Sequence[PlannedInput]], bool] | None" = None
+    is_preview: bool = False  # See `JobRequest`.
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +36,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     shares_hash_seed: Callable[[], bool]  # Whether to fork tasks from this process, so that `hash()` agrees in both.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job's cluster outlives this process.
     keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
+    local_query: LocalQuery | None = None
 
 
 def ray_address(options: LaunchOptions) -> str | None:

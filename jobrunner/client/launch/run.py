@@ -3,21 +3,23 @@
     run_job ─┬─ embedded, the default   start masters and workers, and meanwhile plan ─► submit ─► wait
              ├─ a running cluster       connect ─► plan ─► submit ─► wait
              ├─ inline                  plan ─► run each task in this process ─► commit
+             ├─ a local query           plan ─► if it is small, as inline but without isolation; else as embedded
              └─ Ray                     connect to Ray ─► as embedded, with the workers on Ray
 
 To plan is to call `submission.preparation.prepare`. Once the masters have accepted the plan, they alone drive the job,
 and this process only watches it. `cluster_start.py` explains why the imports here are lazy.
 """
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.client.launch.cluster_start import embedded_cluster
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
-from jobrunner.client.launch.request import Launch, ray_address
+from jobrunner.client.launch.request import Launch, LocalQuery, ray_address
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.storage.options import StorageOptions
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle
     from jobrunner.engine.planner.build import BuiltJob
+    from jobrunner.support.spec.plan_values import PlannedInput
 
 
 @traffic.planning()
@@ -61,6 +64,8 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
             outcome = _run_inline(launch, progress)
         elif options["ray"]:
             outcome = _run_on_ray(launch, options, progress)
+        elif launch.local_query is not None:
+            outcome = _run_local_query(launch, launch.local_query, options, progress)
         else:
             outcome = run_embedded(launch, options, progress)
     except IdleRun as idle:
@@ -141,6 +146,25 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     slots = default_slots(settings, slots=launch.options.get("slots"))
     with _signal_handling(launch), progress(RunStart(request)), StorageOptions(settings.storage).applied():
         return run_in_process(request, settings, slots=slots)
+
+
+def _run_local_query(launch: Launch, query: LocalQuery, options: LaunchOptions, progress: Progress) -> Outcome:
+    with fast_imports():
+        from jobrunner.client.launch.inline import execute_locally
+    from jobrunner.client.submission.preparation import prepare
+
+    def runs_here(inputs: "Sequence[PlannedInput]", classes: Sequence[type]) -> bool:
+        # The classes of in-memory input are the user's code, which needs isolation. A preview calls no method of them.
+        return query.is_preview or (not classes and (query.is_small is None or query.is_small(inputs)))
+
+    settings = launch.load_settings()
+    request = msgspec.structs.replace(launch.load_job(), is_preview=query.is_preview)
+    slots = partial(default_slots, settings, slots=options["slots"])
+    with StorageOptions(settings.storage).applied():
+        built = prepare(request, settings, slots=slots, one_host=True, in_place=True, runs_here=runs_here)
+        if built.plan.executes_locally:
+            return Outcome(execute_locally(built, settings), classes=built.classes)
+    return run_embedded(msgspec.structs.replace(launch, load_job=lambda: request), options, progress, built)
 
 
 def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:

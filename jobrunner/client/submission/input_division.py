@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,10 +19,7 @@ from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.protocol.run_options import check_utf8
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.plan_values import PlannedInput
-
-if TYPE_CHECKING:
-    from jobrunner.support.spec.plan_values import PlannedInput
+from jobrunner.support.spec.plan_values import FileRange, PlannedInput, files_among
 
 
 def divide_input(
@@ -41,6 +37,8 @@ def divide_input(
         tasks_max=settings.limits.tasks_max,
     )
     files = _list_input(request, settings, split_request, spools)
+    if request.is_preview:
+        return _preview_division(request, files, split_request)
     owners = request.graph.split_owners()
     division = plan_splits([file for file in files if file.source not in owners], split_request, StoredFiles())
     if owners:
@@ -48,6 +46,20 @@ def divide_input(
     if request.limit:
         return trial_division(request, division)
     return division
+
+
+def _preview_division(request: JobRequest, files: list[PlannedInput], split_request: SplitRequest) -> InputDivision:
+    """Return one split with the whole input. Otherwise every task would read up to the limit."""
+    from jobrunner.client.submission.input_check import StoredFiles
+
+    (source,) = request.graph.sources
+    if scan_listing_of(source.format):
+        # Looking for places to cut these files would open them all. An unknown size is -1.
+        ranges = [FileRange(index, 0, abs(file.bytes)) for index, file in enumerate(files_among(files))]
+        return InputDivision(files=files, splits=[[ranges] if ranges else []], section=split_request.section)
+    division = plan_splits(files, split_request, StoredFiles())
+    ranges = list(chain.from_iterable(division.splits[0]))
+    return msgspec.structs.replace(division, splits=[[ranges] if ranges else []])
 
 
 def _list_input(
@@ -96,6 +108,9 @@ def _list_input(
             if not split_request.has_custom_split_bytes:
                 scan_tasks = partial(split_request.scan_tasks, calls_python=workload.calls_python)
             context = with_planning(context, scan_tasks=scan_tasks, scale_split_bytes=split_request.split_bytes)
+            if request.is_preview:
+                # Without a number of tasks, a source need not look into its data to divide it.
+                context = with_planning(read_context(settings.input), is_read_here=True)
             if incremental := sources[index].incremental:
                 context = with_planning(context, table_scans=incremental.table_scans())
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)

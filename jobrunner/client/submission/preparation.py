@@ -9,6 +9,7 @@ result. Modules that only some jobs need are imported lazily.
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -43,7 +44,7 @@ from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside_task
-from jobrunner.support.spec.plan_values import OpaqueSplit
+from jobrunner.support.spec.plan_values import OpaqueSplit, PlannedInput
 from jobrunner.support.system.clock import wall_ms
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ def prepare(
     stores: "Callable[[str, str], ClusterStores] | None" = None,
     target: "OutputTarget | None" = None,
     is_inline: bool = False,
+    runs_here: Callable[[Sequence[PlannedInput], Sequence[type]], bool] | None = None,
 ) -> BuiltJob:
     """Check a run's output, list its input, pack its code and plan it.
 
@@ -77,6 +79,7 @@ def prepare(
     `stores` returns the cluster's stores of finished work for a user and an output.
     A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the user's Python packages
     where they are on this machine, so their files are not shipped. With `is_inline`, the tasks run in this process.
+    If `runs_here` accepts the input and the user's classes, the plan `executes_locally`, and no code is packed.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
@@ -98,14 +101,13 @@ def prepare(
     division = divide_input(request, settings, planned_slots, spools)
 
     # 5. Inspect the code, and pack it. All later steps use this snapshot, since other threads may change the globals.
-    snapshot = None
-    is_local = request.is_small is not None and request.is_small(division.files)
-    if not is_local or may_have_user_code(request.graph):
-        snapshot = _snapshot_with_inputs(request, division, output_url=target.url)
-        # Classes of in-memory input are user code: tasks may call their methods.
-        is_local = is_local and not snapshot.classes
-    code = ShippedCode(bundle=b"", spools=spools, snapshot=snapshot)
-    if snapshot is not None and not is_local:
+    take_snapshot = partial(_snapshot_with_inputs, request, division, output_url=target.url)
+    snapshot = take_snapshot() if runs_here is None or may_have_user_code(request.graph) else None
+    is_local = runs_here is not None and runs_here(division.files, snapshot.classes if snapshot else ())
+    if is_local:
+        code = ShippedCode(bundle=b"", spools=spools, snapshot=snapshot)
+    else:
+        snapshot = snapshot or take_snapshot()
         code = _pack_code(request, settings, snapshot, spools, resumption, in_place=in_place)
         # The next run must draw other numbers. Inline tasks start from the present state, so they do this themselves.
         if not is_inline:

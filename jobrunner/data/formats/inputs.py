@@ -164,6 +164,7 @@ class ReadPlanning(msgspec.Struct, frozen=True, kw_only=True):
     scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
     expected: ExpectedColumns = ExpectedColumns()
     has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
+    is_read_here: bool = False  # The same format object will read the splits, so they need not carry its data.
     table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
     # The ranges of a join's keys, outside which rows may be skipped, and the columns to keep dictionary-encoded.
     hints: ScanHints = msgspec.field(default_factory=ScanHints)

@@ -1022,8 +1022,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
                 1      2
         """
         _check_count("the argument of show()", n, minimum=0)
-        options = results.collect_options(options)
-        print(results.as_text(self._runs.first_rows(self._limit_node(n), options)))
+        self._runs.show(self._limit_node(n), options)
 
     def to_arrow(self, **options: Unpack[CollectOptions]) -> "pa.Table":
         """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory.

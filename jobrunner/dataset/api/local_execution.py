@@ -1,4 +1,6 @@
-"""Deciding whether a query runs in the calling process, which requires a small input and no cluster feature.
+"""The rule for running a query in the calling process, which requires a small input and no cluster feature.
+
+`client.launch.run.run_job` applies the `LocalQuery` that results.
 
 A source with a schema is measured when the query is compiled. Other sources are measured from the job's plan, so that
 their files are listed only once. `ClusterChoice` still sends a small query to a cluster whose cores save time.
@@ -7,10 +9,11 @@ their files are listed only once. `ClusterChoice` still sends a small query to a
 import glob
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 
 from jobrunner.client.job import Job
+from jobrunner.client.launch.request import LocalQuery
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper
 from jobrunner.data.formats.registry import input_format, is_built_in
@@ -19,13 +22,15 @@ from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
+from jobrunner.dataset.lowering.compiler import FUSED_OPERATORS_MAX
 from jobrunner.dataset.plan.estimates import RECORDS_MAX
-from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, topological, trace_back
+from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, only_filters_or_projects, topological, trace_back
 from jobrunner.dataset.plan.nodes import LimitNode, ReadNode, RepartitionNode, reads_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.graph.stages import graph_of
+from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.run_options import CollectOptions, parse_urls
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
@@ -65,6 +70,7 @@ _ROW_BYTES = 4
 
 _ALL_ROWS = frozenset({"all rows"})
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name", "progress"}
+_PREVIEW_OPTIONS = {"settings", "progress"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
 
@@ -82,6 +88,42 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
     settings = checked_settings(options.get("settings"))
     has_cluster_settings = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
     return has_cluster_settings or bool(settings.output.external_lock)
+
+
+def local_query(root: Node, plan: ResolvedPlan, job: Job, options: CollectOptions) -> LocalQuery | None:
+    """Return the terms on which a dataset's job may run in this process, or None. `plan` is the optimized one."""
+    if needs_cluster(root, options):
+        return None
+
+    schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
+    typed_bytes = scanned_bytes(plan)
+    # The budget that is left for the sources without a schema.
+    spare_bytes = SMALL_BYTES_MAX - typed_bytes
+    if spare_bytes < 0 or looks_large(schemaless_reads):
+        return None
+
+    def is_small(inputs: Sequence[PlannedInput]) -> bool:
+        more_bytes = schemaless_bytes(job, inputs)
+        slots = default_slots(checked_settings(options.get("settings")))
+        work_bytes = typed_bytes + keyed_bytes(plan) + more_bytes
+        return more_bytes <= spare_bytes and not cluster_choice.pays_off(work_bytes, slots=slots)
+
+    if schemaless_reads:
+        return LocalQuery(is_small=is_small)
+    return LocalQuery() if is_small(()) else None
+
+
+@planning_lock()
+def is_preview(node: LimitNode, options: CollectOptions) -> bool:
+    """Return whether rows to show come straight from a source, so that its size and its kind do not matter."""
+    # A job that ran inside a task would replace the state of that task's own job.
+    if options.keys() - _PREVIEW_OPTIONS or IN_TASK in os.environ:
+        return False
+    _, *between, _ = topological(node)
+    if any(isinstance(step, RepartitionNode) for step in between):
+        return False
+    # A longer chain would store all its rows halfway.
+    return len(between) < FUSED_OPERATORS_MAX // 2 and all(map(only_filters_or_projects, between))
 
 
 class ClusterChoice:

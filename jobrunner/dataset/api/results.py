@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input, Job, job_from_graph
+from jobrunner.client.launch.request import LocalQuery
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
@@ -27,7 +28,6 @@ from jobrunner.data.formats.source_kinds import may_know_columns
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text
-from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.planning_cache import planning_cache_scope
 from jobrunner.data.storage.read_ahead import tails
@@ -35,31 +35,27 @@ from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.api.collected_records import load_records
 from jobrunner.dataset.api.local_execution import (
-    SMALL_BYTES_MAX,
-    cluster_choice,
+    is_preview,
     is_quick_to_display,
-    keyed_bytes,
+    local_query,
     looks_large,
     needs_cluster,
-    scanned_bytes,
-    schemaless_bytes,
 )
 from jobrunner.dataset.api.slow_paths import schema_advice
 from jobrunner.dataset.api.stored_results import StoredResult
 from jobrunner.dataset.loads.deferred import DeferredPlan
 from jobrunner.dataset.loads.existing_rows import without_missing_tables
-from jobrunner.dataset.lowering.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
+from jobrunner.dataset.lowering.compiler import CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.lowering.known_types import mixed_in_columns
-from jobrunner.dataset.operators.chain import Fused, dict_rows
+from jobrunner.dataset.operators.chain import dict_rows
 from jobrunner.dataset.operators.materialized import RecordDecoder, decode_batches, stored_fields
 from jobrunner.dataset.plan.estimates import local_files
-from jobrunner.dataset.plan.graph import CallSite, Node, only_filters_or_projects, topological
+from jobrunner.dataset.plan.graph import CallSite, Node, topological
 from jobrunner.dataset.plan.nodes import (
     AggregateNode,
     DecodeNode,
     LimitNode,
     ReadNode,
-    RepartitionNode,
     StoredFields,
     provenance_of,
     reads_of,
@@ -68,10 +64,9 @@ from jobrunner.dataset.plan.nodes import (
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.graph.stages import graph_of
-from jobrunner.engine.runtime.user_code import describe_failure
+from jobrunner.engine.shipping.loading.importing import is_worker_importing
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.default_options import configured_options, with_defaults
-from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.run_options import (
     CollectOptions,
     LaunchOptions,
@@ -88,9 +83,8 @@ from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import encode_param, sets_in
-from jobrunner.support.spec.plan_values import PlannedInput
 from jobrunner.support.system.portability import machine_bytes, private_bytes
-from jobrunner.support.system.time_limit import OutOfTime, time_limit, within_time_limit
+from jobrunner.support.system.time_limit import OutOfTime, time_limit
 
 if TYPE_CHECKING:
     from jobrunner.client.launch.from_python import QueryResult
@@ -198,8 +192,9 @@ def _running_query(root: Node, options: CollectOptions) -> Iterator[None]:
 class Runs:
     """Runs the jobs of one dataset, and remembers the latest run for `explain`."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, *, is_preview: bool = False) -> None:
         self._node = node
+        self._is_preview = is_preview
         self._last_run: tuple[CompiledPlan, JobResult] | None = None
 
     def write(
@@ -240,19 +235,22 @@ class Runs:
         with _running_query(self._node, options):
             return self._table(_resolve_query(self._node, options), options)
 
+    def show(self, node: LimitNode, options: CollectOptions) -> None:
+        options = collect_options(options)
+        # A script may look at its data outside its main guard. A worker's import can start no job, and nobody sees it.
+        if not (is_worker_importing() and is_preview(node, options)):
+            print(_as_text(self.first_rows(node, options)))
+
     @traffic.planning()
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
-        """Return the records of a limit, as a table if they have a schema. A simple scan needs no cluster."""
-        with storage_of(options).applied():
+        """Return the records of a limit, as a table if they have a schema."""
+        # A preview is not a run of the dataset that `explain` should describe.
+        runs = Runs(node, is_preview=True) if is_preview(node, options) else self
+        with tails, storage_of(options).applied():
             plan = _resolve_query(node, options)
-            is_local = _is_scan(node) and options.keys() <= {"settings", "progress"}
             if plan.is_typed(plan.root):
-                if is_local:
-                    return _scan_in_process(plan, node)
-                return self._table(plan, options)
-            if is_local:
-                return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
-            return self._records(plan, options)
+                return runs._table(plan, options)
+            return runs._records(plan, options)
 
     @traffic.planning()
     def materialize(self, call: CallSite, options: CollectOptions) -> Node:
@@ -325,11 +323,12 @@ class Runs:
         job = job_from_graph(
             compiled.graph, outputs=compiled.graph.named_outputs, **select_options(TaskOptions, options)
         )
+        if self._is_preview:
+            local: LocalQuery | None = LocalQuery(is_preview=True)
+        else:
+            local = local_query(self._node, compiled.optimized, job, options)
         try:
-            if needs_cluster(self._node, options):
-                query = run_query(job, _run_options(job, job_options))
-            else:
-                query = _run_by_size(job, compiled.optimized, job_options)
+            query = run_query(job, _run_options(job, job_options), local)
         except TaskError as error:
             if error.fields.get("is_output_denied") and not options.get("output"):
                 raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
@@ -447,32 +446,6 @@ def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
     return TemporaryUrl("")
 
 
-def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> QueryResult:
-    """Run a query in this process if it is small, and otherwise on an embedded cluster."""
-    from jobrunner.client.launch.from_python import run_query
-
-    schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
-    typed_bytes = scanned_bytes(plan)
-    # The budget that is left for the sources without a schema.
-    spare_bytes = SMALL_BYTES_MAX - typed_bytes
-    if spare_bytes < 0 or looks_large(schemaless_reads):
-        return run_query(job, _run_options(job, options))
-
-    def is_small(inputs: Sequence[PlannedInput]) -> bool:
-        more_bytes = schemaless_bytes(job, inputs)
-        slots = default_slots(checked_settings(options.get("settings")))
-        work_bytes = typed_bytes + keyed_bytes(plan) + more_bytes
-        return more_bytes <= spare_bytes and not cluster_choice.pays_off(work_bytes, slots=slots)
-
-    if schemaless_reads:
-        return run_query(job, _run_options(job, options), is_small)
-    if not is_small(()):
-        return run_query(job, _run_options(job, options))
-
-    # The query will run in this process, where more tasks would only run in sequence.
-    return run_query(job, _run_options(job, {"mappers": 1, **options, "slots": 1}), lambda inputs: True)
-
-
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
     # Lazy, because workers import this module too.
     from jobrunner.client.launch.from_python import run_from_python
@@ -485,30 +458,6 @@ def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
         # The caller cannot know whether the query has a reduce stage.
         del options["reducers"]
     return select_options(RunOptions, options)
-
-
-def _is_scan(node: LimitNode) -> bool:
-    """Return whether a limit follows a source with only filters and projections in between."""
-    _, *between, _ = topological(node)
-    if any(isinstance(step, RepartitionNode) for step in between):
-        return False
-    return len(between) < FUSED_OPERATORS_MAX // 2 and all(map(only_filters_or_projects, between))
-
-
-@storage_errors("input")
-def _scan_in_process(plan: ResolvedPlan, limit: LimitNode) -> pa.Table:
-    """Run a plan that satisfies `_is_scan` in this process, and stop reading as soon as the limit is reached."""
-    compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.row_schemas, plan.scans))
-    (branch,) = compiler.final_branches()
-    pruned_source = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
-    operators = branch.head(limit.count).operators
-    try:
-        batches = list(Fused(operators, "batches", "batches")(within_time_limit(pruned_source.read())))
-    except TaskError as error:
-        if record := describe_failure(error).record:
-            error.add_note(f"the record was {record}")
-        raise
-    return pa.Table.from_batches(batches, plan.arrow_schema(limit))
 
 
 # --- descriptions ----------------------------------------------------------------------------------------------------
@@ -545,7 +494,7 @@ def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[obje
     return list({name: None for row in rows for name in row}), rows
 
 
-def as_text(first_rows: pa.Table | list[object]) -> str:
+def _as_text(first_rows: pa.Table | list[object]) -> str:
     """Return the result of `Runs.first_rows` as a table for a terminal."""
     from jobrunner.dataset.api.display import format_table, shown_column
 
@@ -608,7 +557,7 @@ def _preview_html(node: LimitNode) -> str:
 
 
 def _is_quick(node: LimitNode) -> bool:
-    if _is_scan(node):
+    if is_preview(node, {}):
         return True
     with default_storage().applied():
         plan = resolve(as_planned_now(node), default_settings())
@@ -617,7 +566,7 @@ def _is_quick(node: LimitNode) -> bool:
 
 def _first_rows_in_process(node: LimitNode) -> pa.Table | list[object]:
     options: CollectOptions = {"settings": default_settings()}
-    if not _is_scan(node):
+    if not is_preview(node, options):
         # A single task stops reading as soon as a limit is reached.
         options |= {"inline": True, "slots": 1, "mappers": 1}
     return Runs(node).first_rows(node, options)

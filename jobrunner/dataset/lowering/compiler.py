@@ -226,7 +226,8 @@ def _has_few_rows(compiler: Compiler) -> bool:
 
 def _output_branches(compiler: Compiler, parts: int | None, *, in_one_task: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output. See `Compiler.final_branches`."""
-    is_small = parts is None and compiler.estimates.is_small(output_of(compiler.plan.root))
+    # The estimate may read the footers of all files.
+    is_small = parts is None and not in_one_task and compiler.estimates.is_small(output_of(compiler.plan.root))
     branches = compiler.final_branches(in_one_task=in_one_task or is_small or parts == 1)
     if not parts:
         return branches

@@ -1,6 +1,6 @@
 """JobRequest: one run of a stage graph. `client.submission.requests.make_request` validates and creates it."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, cast
 
 import msgspec
@@ -12,7 +12,7 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import JobKey
-from jobrunner.support.spec.plan_values import FileMode, NewFiles, PlannedInput
+from jobrunner.support.spec.plan_values import FileMode, NewFiles
 
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import SubmitOptions
@@ -33,8 +33,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     command: str  # Displayed by `status`, so it has no secrets.
     new_files: NewFiles | None = None  # The files that incremental sources will read, once `prepare` has listed them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
-    # Set for a query that calls none of the user's functions. The query runs in the submitter if this returns True.
-    is_small: Callable[[Sequence[PlannedInput]], bool] | None = None
+    is_preview: bool = False  # One task in the submitter reads the whole input in order, and stops at a limit.
 
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
         for urls, source in zip(self.input, self.graph.sources, strict=True):

@@ -64,9 +64,15 @@ class MapInput(Protocol):
 
 
 class SplitInput:
-    """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read."""
+    """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read.
 
-    def __init__(self, plan: JobPlan, split: TaskSplit, task: Task, bad: BadRecords, limit: int = 0) -> None:
+    With `stops_early`, the first file may be all that the task needs, so no other is prefetched until it has ended.
+    """
+
+    def __init__(
+        self, plan: JobPlan, split: TaskSplit, task: Task, bad: BadRecords, limit: int = 0, *, stops_early: bool = False
+    ) -> None:
+        self._stops_early = stops_early
         self._budget = RecordBudget(limit) if limit else None
         self._plan = plan
         self._files = split.files
@@ -139,6 +145,8 @@ class SplitInput:
     def _remote_ranges(self) -> Iterator[tuple[FileInputFormat, ByteRange]]:
         for file_range in self._ranges:
             file = self._files[file_range.file]
+            if self._stops_early and file is self._files[self._ranges[0].file]:
+                continue
             if isinstance(file, InputFile) and not is_local(file.url):
                 end = file_range.start + file_range.length
                 context = with_planning(ReadContext(), hints=self._task.scan_hints)

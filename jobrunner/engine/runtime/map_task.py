@@ -18,7 +18,7 @@ from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.slot_state import stage_cache
-from jobrunner.engine.functions.traits import is_batch, is_stage_function
+from jobrunner.engine.functions.traits import is_batch, is_stage_function, traits_of
 from jobrunner.engine.functions.user_function import BadPair, BadResult, UserFunction, forward, prepare_map, short_name
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
@@ -60,7 +60,9 @@ def run_map(
     if code.maps and stage.reads_splits:
         code = code.for_source(plan.split(plan.split_index(run.start.attempt)).source)
     try:
-        records, input_digest = _open_input(run, plan, stage, task, tracker)
+        records, input_digest = _open_input(
+            run, plan, stage, task, tracker, stops_early=traits_of(code.map).stops_early
+        )
         with running(task):
             function = prepare_map(code, plan.input.timeout_s)
             mapper = MapRunner(records, function, task, name=_name_of_map(code, stage))
@@ -87,7 +89,13 @@ def _name_of_map(code: StageFunctions, stage: StagePlan) -> str:
 
 
 def _open_input(
-    run: ipc.ExecuteAttempt, plan: JobPlan, stage: StagePlan, task: Task, tracker: OutputTracker | None
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    stage: StagePlan,
+    task: Task,
+    tracker: OutputTracker | None,
+    *,
+    stops_early: bool,
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = new_bad_records(run, plan)
@@ -103,7 +111,7 @@ def _open_input(
         stage_cache.cache_clear()
     split = plan.split(plan.split_index(task.attempt_id))
     limit = dict(plan.split_limits).get(split.number, 0)
-    return SplitInput(plan, split, task, bad, limit=limit), input_digest
+    return SplitInput(plan, split, task, bad, limit=limit, stops_early=stops_early), input_digest
 
 
 class MapRunner:

@@ -2,12 +2,9 @@
 
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _deadline = ContextVar("deadline", default=math.inf)
 
@@ -29,9 +26,3 @@ def time_limit(seconds: float) -> Iterator[None]:
 def check_time_limit() -> None:
     if time.monotonic() >= _deadline.get():
         raise OutOfTime
-
-
-def within_time_limit(items: Iterable[T]) -> Iterator[T]:
-    for item in items:
-        check_time_limit()
-        yield item

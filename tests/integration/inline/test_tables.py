@@ -399,10 +399,10 @@ def test_expressions_keep_batches_without_a_schema_in_arrow(source: Source) -> N
     assert "no record has the field 'm'" in failure(batches.select("m"))
 
 
-def test_show_runs_no_job_for_a_plain_scan(
+def test_show_starts_no_cluster_for_a_plain_scan(
     source: Source, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("jobrunner.dataset.api.results.Runs._read_back")
+    monkeypatch.delattr("jobrunner.client.launch.run.run_embedded")
     rows = source(day=[date(2026, 1, day) for day in (1, 2, 3)], at=[datetime(2026, 1, 1, tzinfo=UTC)] * 3)
     rows.filter(c("day") > date(2026, 1, 1)).select("day").show(1)
     text = capsys.readouterr().out
@@ -467,7 +467,7 @@ def test_limit_computes_no_columns_of_later_rows(source: Source) -> None:
 
 
 def test_show_names_the_row_that_fails(source: Source) -> None:
-    with pytest.raises(jr.NonRetryableError, match=r"the record was {'x': 0}"):
+    with pytest.raises(jr.TaskError, match=r"the record was {'x': 0}"):
         source(x=[1, 0]).select(q=2 / c("x")).show()
 
 

@@ -502,3 +502,21 @@ def test_refused_log_entry_fails_the_job(lake: Lake) -> None:
     lake.proxy.inject(refusal(403, "AccessDenied"), is_entry, times=99)
     with pytest.raises(jr.JobrunnerError, match="403"):
         jr.from_items([{"n": 1}]).write_delta(lake.url, masters=1, settings={"output.retry_ms": 1})
+
+
+@pytest.mark.parametrize("format", ["json", "parquet"])
+def test_show_reads_no_more_than_its_first_file(lake: Lake, format: str, capsys: pytest.CaptureFixture[str]) -> None:
+    if format == "json":
+        content = b'{"n": 7}\n' * 20
+        rows = jr.read_json(lake.url, schema={"n": "int64"})
+    else:
+        content = parquet({"n": [7] * 20})
+        rows = jr.read_parquet(lake.url)
+    lake.put({f"{number}.{format}": content for number in range(5)})
+    assert rows.schema.names == ["n"]
+    reads_for_schema = len(lake.reads)
+
+    lake.reads.clear()
+    rows.show(3)
+    assert capsys.readouterr().out.split()[-3:] == ["7"] * 3
+    assert len(lake.reads) <= reads_for_schema + 1

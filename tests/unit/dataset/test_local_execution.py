@@ -18,9 +18,9 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.client.launch import from_python, run
+from jobrunner.client.launch import run
 from jobrunner.cluster.idle_cluster import ClusterCache
-from jobrunner.dataset.api import local_execution, results
+from jobrunner.dataset.api import local_execution
 from jobrunner.dataset.api.local_execution import SMALL_BYTES_MAX, ClusterChoice, schemaless_bytes
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.functions.pickling import register_classes
@@ -43,9 +43,8 @@ def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*arguments: object) -> None:
         raise ClusterStarted
 
-    for module in (run, from_python):
-        monkeypatch.setattr(module, "run_embedded", refuse)
-    monkeypatch.setattr(results, "SMALL_BYTES_MAX", 100_000)
+    monkeypatch.setattr(run, "run_embedded", refuse)
+    monkeypatch.setattr(local_execution, "SMALL_BYTES_MAX", 100_000)
 
 
 def numbers() -> Any:
@@ -88,8 +87,7 @@ def test_loop_moves_to_a_cluster_that_saves_time(
 ) -> None:
     monkeypatch.setattr(portability, "cpu_count", lambda: cores)
     monkeypatch.setattr(ClusterCache, "has_local_cluster", is_running)
-    monkeypatch.setattr(results, "cluster_choice", ClusterChoice())
-    monkeypatch.setattr(local_execution, "SMALL_BYTES_MAX", 100_000)
+    monkeypatch.setattr(local_execution, "cluster_choice", ClusterChoice())
     monkeypatch.setattr(local_execution, "_JOB_OVERHEAD_BYTES", 20_000)
     rows = jr.from_arrow(pa.table({"x": range(6_000)}))
 

@@ -16,6 +16,7 @@ from jobrunner.data.formats.inputs import (
     ReadContext,
     ScanSelection,
     TableScan,
+    planning_of,
     repeated_name,
 )
 from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
@@ -75,6 +76,10 @@ class ArrowData(InputFormat):
         if tuple(urls) != (ARROW_URL,):
             raise SpecError(f"cannot read the input {urls[0]}, because the job reads its own table; omit the input")
         rows = len(self.table)
+        if planning_of(context).is_read_here:
+            # A large table would take long to copy, and its first rows may be enough.
+            yield InputSplit(f"rows[0:{rows}]", b"")
+            return
         tasks_for_size = -(-self.table.nbytes // context.split_bytes)
         tasks = min(rows, max(1, context.tasks, tasks_for_size))
         if not tasks:
@@ -84,7 +89,7 @@ class ArrowData(InputFormat):
             yield InputSplit(f"rows[{first}:{end}]", bytes(_encode(batches, self.table.schema)))
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
-        yield from pa.ipc.open_stream(split.data)
+        yield from pa.ipc.open_stream(split.data) if split.data else self.table.to_batches(_BATCH_ROWS)
 
     def open_source(self) -> DataSource:
         return _ArrowDataSource(self)

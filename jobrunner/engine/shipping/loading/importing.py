@@ -74,9 +74,13 @@ def importing() -> Iterator[None]:
         sys.argv = arguments
 
 
+def is_worker_importing() -> bool:
+    return _IMPORTING in os.environ
+
+
 def refuse_during_import() -> None:
     """Raise SpecError if a worker is importing a job's modules. Otherwise every worker would resubmit the job."""
-    if _IMPORTING in os.environ:
+    if is_worker_importing():
         raise SpecError(f"cannot start a job or cluster during a worker's import: {MAIN_GUARD_HINT}")
 
 
