@@ -61,6 +61,7 @@ from jobrunner.consensus.storage.segment import (
 )
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot, newest_snapshot, write_snapshot
 from jobrunner.support.errors import CorruptData, SpecError, StorageFailed
+from jobrunner.support.format_versions import refuse_newer_format
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.files import TEMPORARY, FileHandle, FileSystem, RealFileSystem, write_atomically
 
@@ -141,6 +142,7 @@ def read_identity(directory: str, files: FileSystem | None = None) -> Identity:
             f"{directory} has no {MEMBER_FILE}: a master that has lost its state must not vote again", path=path
         ) from None
     except msgspec.MsgspecError as error:
+        refuse_newer_format(error, path)
         raise CorruptData(f"{path} is damaged: {error}", path=path) from None
     except OSError as error:
         raise StorageFailed(f"{path}: {error}", path=path) from error

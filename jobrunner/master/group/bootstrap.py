@@ -27,6 +27,7 @@ from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import CorruptData, JobrunnerError
+from jobrunner.support.format_versions import refuse_newer_format
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.files import RealFileSystem, write_atomically
 
@@ -57,6 +58,7 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
         except FileNotFoundError:
             return cls("")
         except msgspec.MsgspecError as error:
+            refuse_newer_format(error, str(path))
             raise CorruptData(f"{path} is damaged: {error}", path=str(path)) from None
 
     def write(self, directory: Path) -> None:

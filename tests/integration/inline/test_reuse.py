@@ -1201,5 +1201,5 @@ def test_resume_without_work_suggests_more_tasks_if_there_is_one(
     project: Project, mappers: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     project.write("flow.py", FLOW)
-    project.plan(resume=True, mappers=mappers)
+    project.plan({"input.split_files_max": 100}, resume=True, mappers=mappers)
     assert ("mappers= divides it" in caplog.text) == (mappers == 1)

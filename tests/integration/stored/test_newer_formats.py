@@ -2,8 +2,10 @@
 
 import hashlib
 import json
+import sqlite3
 import struct
 import zlib
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -57,6 +59,15 @@ def test_key_of_a_job_id():
         assert_refused("python ratios.py", place, NUMBER)
 
 
+def test_key_of_a_job_id_in_a_database():
+    with unpacked(PREVIOUS, "loads") as place:
+        with closing(sqlite3.connect(place / "shop.db")) as database, database:
+            tables = database.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE '%jobs'")
+            [(jobs,)] = tables.fetchall()
+            database.execute(f"UPDATE {jobs} SET record = json_set(record, '$.key.format_version', 2)")
+        assert_refused("python load.py sqlite monday", place, NUMBER)
+
+
 def test_manifest_may_gain_fields_but_not_a_number():
     with unpacked(PREVIOUS, "output") as place:
         edit_json(place / "ratios/_SUCCESS", FIELD)
@@ -87,6 +98,12 @@ def test_cluster_file():
     with unpacked(PREVIOUS, "cluster") as place:
         edit_json(place / "cluster/cluster.json", FIELD)
         assert_refused("jobrunner cluster up --dir cluster", place, FIELD)
+
+
+def test_identity_of_a_master():
+    with unpacked(PREVIOUS, "cluster") as place:
+        edit_json(place / "cluster/master-0/member.json", FIELD)
+        assert_refused("jobrunner master --config cluster/cluster.toml --id 0", place, FIELD)
 
 
 @pytest.mark.parametrize("change", [FIELD, NUMBER], ids=["field", "number"])

@@ -32,6 +32,7 @@ from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CommitRefused, SpecError, StagingGone
 from jobrunner.support.failpoints import failpoint
+from jobrunner.support.format_versions import other_release
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
 
@@ -105,13 +106,20 @@ def has_jobs_table(session: DatabaseSession) -> bool:
     return session.table.schema in session.schemas_with_jobs()
 
 
+def _decode_commit(record: str) -> Commit:
+    try:
+        return msgspec.json.decode(record, type=Commit)
+    except msgspec.ValidationError as error:
+        raise other_release("the database's record of a commit", error) from None
+
+
 def commit_of_key(session: DatabaseSession, key: str) -> Commit | None:
     """Return the table's commit with this key, or None if there is none or the table has been dropped."""
     if not has_jobs_table(session) or session.columns() is None:
         return None
     query = "SELECT record FROM {jobs} WHERE table_name = $1 AND job_key = $2"
     for (record,) in session.execute(query, session.table.name, key):
-        return msgspec.json.decode(record, type=Commit)
+        return _decode_commit(record)
     return None
 
 
@@ -193,7 +201,7 @@ class DatabaseJob:
 
     def _own_commit(self, session: DatabaseSession) -> Commit:
         [(record,)] = session.execute("SELECT record FROM {jobs} WHERE job = $1", self.job)
-        return msgspec.json.decode(record, type=Commit)
+        return _decode_commit(record)
 
     def prove_access(self) -> None:
         """Raise StagingGone unless this host sees the job's staging area or its commit."""
