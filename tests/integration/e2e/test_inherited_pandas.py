@@ -42,7 +42,8 @@ def run(function, **options):
 
 def inherits(_):
     is_inherited = "pandas" in sys.modules
-    import pandas
+    import pyarrow
+    pyarrow.chunked_array([[1]]).to_numpy()  # Imports pandas.
     return is_inherited
 
 def infers_strings(_):
