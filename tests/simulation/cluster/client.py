@@ -72,6 +72,9 @@ class SimJob:
         # Most jobs have no hosts at all.
         if self.given_stages or crc32(b"located" + self.id.encode()) % 3:
             return []
+        # A worker could not report that it lacks a split which is not among the job's input paths.
+        if self.stage_count and partition >= self.maps:
+            return []
         number = crc32(f"hosts {self.id}/{partition}".encode())
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
         return ([], replicas, [DataHost("w0", is_private=True)])[number % 3]
