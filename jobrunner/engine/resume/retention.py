@@ -1,6 +1,7 @@
 """Deletes saved task output from a local directory if it is too old or too large, or if the disk is nearly full.
 
 A file with a second hard link belongs to a running job and takes no extra space, so deleting it would free none.
+The work of a job with an expensive function is never deleted to make room on the disk. A job that lacks room names it.
 """
 
 import contextlib
@@ -22,6 +23,9 @@ from jobrunner.support.system.ownership import other_writers
 # The name of the store in a worker's directory, and in the user's cache.
 FINISHED = "finished"
 
+# An empty file with a job's id and this suffix marks a lineage that has answers of an expensive function.
+EXPENSIVE = ".expensive"
+
 # A disk is nearly full if its free space is below a reserve: a tenth of its size, clamped to these bounds.
 _RESERVE_DIVISOR = 10
 _RESERVE_BYTES_MIN = 16 << 20
@@ -41,6 +45,7 @@ class _Usage(msgspec.Struct):
     files: list[tuple[int, str]] = []  # The size and path of each data file without a second hard link.
     journal_bytes: int = 0  # The size of its journals, the files that record which tasks have finished.
     is_in_use: bool = False  # A running job has a hard link to one of its files.
+    expensive_job: str = ""  # The last job that has marked it.
 
     @property
     def bytes(self) -> int:
@@ -99,6 +104,7 @@ def _lacks_inodes(disk: os.statvfs_result) -> bool:
 def prune(root: str, limits: ResumeSection, *, is_full: bool = False) -> None:
     """Delete expired work, and then the oldest work while there is too much, or the disk is low on space or `is_full`.
 
+    Expensive work is deleted last, and only if it has expired or exceeds `limits.bytes_max`.
     A `limits.bytes_max` of 0 stops new work from being stored, but old work keeps the default limit. Ignores errors.
     """
     with contextlib.suppress(OSError):
@@ -106,7 +112,7 @@ def prune(root: str, limits: ResumeSection, *, is_full: bool = False) -> None:
         bytes_max = limits.bytes_max or ResumeSection().bytes_max
         excess = sum(usage.bytes for usage in usages) - bytes_max
         expired_at = time.time() - limits.expiry_ms / 1000
-        usages.sort(key=lambda usage: usage.written_at)
+        usages.sort(key=lambda usage: (bool(usage.expensive_job), usage.written_at))
         spared = set(_spared_paths(root, reversed(usages)))
         for usage in usages:
             is_expired = usage.written_at < expired_at and not usage.is_in_use
@@ -120,9 +126,24 @@ def _spared_paths(root: str, newest_first: Iterable[_Usage]) -> Iterator[str]:
     disk = os.statvfs(root)
     bytes_left = min(disk.f_blocks * disk.f_frsize // _SPARED_DIVISOR, _SPARED_BYTES_MAX)
     for usage in newest_first:
-        if usage.bytes <= bytes_left and not _lacks_inodes(disk):
+        if usage.expensive_job:
+            yield usage.path
+        elif usage.bytes <= bytes_left and not _lacks_inodes(disk):
             bytes_left -= usage.bytes
             yield usage.path
+
+
+def describe_expensive_work(root: str) -> str:
+    """Say which job's kept answers take the most room, if they take a megabyte. Ignores errors."""
+    with contextlib.suppress(OSError, ValueError):
+        usages = (_usage(os.path.join(root, name)) for name in DirectoryStore(root).lineages())
+        largest = max((usage for usage in usages if usage.expensive_job), key=lambda usage: usage.bytes)
+        if mebibytes := largest.bytes >> 20:
+            return (
+                f"{mebibytes:,} MiB of that disk keep the expensive work of job {largest.expensive_job}: "
+                "resume that job, or delete its work with `jobrunner gc --delete`"
+            )
+    return ""
 
 
 def expire(root: str, limits: ResumeSection) -> None:
@@ -143,6 +164,8 @@ def _usage(path: str) -> _Usage:
             status = entry.stat()
             if entry.name.endswith(JOURNAL):
                 usage.journal_bytes += status.st_size
+            elif entry.name.endswith(EXPENSIVE):
+                usage.expensive_job = max(usage.expensive_job, entry.name.removesuffix(EXPENSIVE))
             elif status.st_nlink > 1:
                 usage.is_in_use = True
             else:

@@ -89,6 +89,8 @@ def run_or_reuse(
         for root in run.finished:
             if retention.room_on_filled_disk(error, root) is not None:
                 retention.prune(root, ResumeSection(), is_full=True)
+                if holder := retention.describe_expensive_work(root):
+                    error.add_note(holder)
         raise
     except Exception as error:
         if getattr(original_error(error), "has_too_many_bad_records", False):
@@ -439,6 +441,8 @@ class _RecordedAttempt(OutputObserver):
             # Slots that race here each write the first lines, which is harmless.
             make_directories(directory, levels=2)
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            if any(stage.is_expensive for stage in self._plan.stages):
+                Path(directory, self._plan.job + retention.EXPENSIVE).touch(0o600)
             first_records = (self._environment,)
             if self._plan.listing is None:
                 first_records = (records.run_of(self._plan), *first_records)

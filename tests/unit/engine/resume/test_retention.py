@@ -61,6 +61,24 @@ def test_full_disk_does_not_cost_work_that_takes_a_few_kilobytes(tmp_path: Path)
     assert (answers.exists(), shuffle.exists()) == (True, False)
 
 
+def test_expensive_work_survives_a_full_disk_and_is_named(tmp_path: Path) -> None:
+    paid, cheap = lineage(tmp_path, 1, LARGE_BYTES), lineage(tmp_path, 2, LARGE_BYTES)
+    (paid / f"j-1{retention.EXPENSIVE}").touch()
+    retention.prune(str(tmp_path), ResumeSection(), is_full=True)
+    assert (sizes(paid), cheap.exists()) == ([LARGE_BYTES], False)
+    assert retention.describe_expensive_work(str(tmp_path)).startswith(
+        "200 MiB of that disk keep the expensive work of job j-1:"
+    )
+
+
+def test_size_limit_deletes_cheap_work_before_older_expensive_work(tmp_path: Path) -> None:
+    paid, cheap = lineage(tmp_path, 1, 1_000), lineage(tmp_path, 2, 1_000)
+    (paid / f"j-1{retention.EXPENSIVE}").touch()
+    os.utime(paid, (time.time() - 60,) * 2)
+    retention.prune(str(tmp_path), ResumeSection(bytes_max=1_500))
+    assert (sizes(paid), sizes(cheap)) == ([1_000], [])
+
+
 def test_commit_supersedes_only_earlier_work_for_its_output(tmp_path: Path) -> None:
     names = [lineage(tmp_path, number).name for number in range(3)]
     lineage(tmp_path, 0, output="other")
