@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import asdict, replace
 
-from jobrunner.data.formats.registry import describe_format, is_built_in, load_format
+from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.engine.functions.pickling import memo_class_count
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
@@ -207,12 +207,14 @@ class _SettingsHasher(msgspec.Struct, frozen=True):
 
     def options(self, format: PlannedFormat) -> dict[str, Any]:
         options = describe_format(format)
-        if not self.is_portable or type(format) is dict:
+        if not self.is_portable:
             return options
-        if not is_built_in(format):
-            # The object itself is compared as code.
-            return {"type": type(format).__qualname__}
-        compared = {"type", *changed_fields(format)}
+        _, is_class_path, class_name = options["type"].rpartition(":")
+        if is_class_path:
+            # It is not built in, so the object itself is compared as code.
+            return {"type": class_name}
+        # A plan that was stored has only the description of the format.
+        compared = {"type", *changed_fields(load_format(format))}
         return {name: value for name, value in options.items() if name in compared}
 
 
