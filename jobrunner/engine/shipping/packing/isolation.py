@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, TypeGuard
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -87,6 +87,7 @@ class Isolation(Fingerprinter):
         self._rebound: list[_Variable] = []  # The variables that a failed run has assigned, with their new values.
         self._changed: list[_TrackedObject] = []
         self._compared_bytes = 0
+        self._parts_of_frozen: dict[int, tuple[object, list[object]]] = {}
 
         owners = _owners_of(snapshot)
         names = [name for name in snapshot.names if not name.startswith("__")]
@@ -221,6 +222,26 @@ class Isolation(Fingerprinter):
             results = self.fingerprint(gc.get_referents(function))
         return _CacheState(hits=info.hits, misses=info.misses, results=results)
 
+    def _changeable_parts(self, frozen: object) -> list[object]:
+        """Return the objects below one of our frozen structs that a task could change.
+
+        Most of a dataset's plan is such structs, and walking them after each task would dominate tiny tasks.
+        """
+        if id(frozen) not in self._parts_of_frozen:
+            parts = {}
+            unread: list[Any] = [frozen]
+            seen = {id(frozen)}
+            for value in unread:
+                if type(value) is tuple or _is_frozen_by_us(value):
+                    items = value if isinstance(value, tuple) else msgspec.structs.astuple(value)
+                    unread += [item for item in items if id(item) not in seen]
+                    seen.update(map(id, items))
+                elif type(value) not in ATOMS:
+                    parts[id(value)] = value
+            # The entry keeps the struct alive, so that its id stays unique.
+            self._parts_of_frozen[id(frozen)] = frozen, list(parts.values())
+        return self._parts_of_frozen[id(frozen)][1]
+
     def is_job_module(self, module: str | None) -> bool:
         return self._snapshot.is_job_module(module)
 
@@ -242,6 +263,8 @@ class Isolation(Fingerprinter):
         # functools.singledispatch has its cache in a WeakKeyDictionary.
         if is_random_generator(value) or _is_mock(value) or type(value) is WeakKeyDictionary:
             return ("may change",)
+        if _is_frozen_by_us(value):
+            return self._hash("frozen", self._changeable_parts(value))
         return super()._represent_object(value)
 
 
@@ -300,6 +323,11 @@ def _restore_environment(before: dict[str, str]) -> None:
 
 def _cached_properties(cls: type) -> list[str]:
     return [name for base in cls.__mro__ for name, value in vars(base).items() if type(value) is cached_property]
+
+
+def _is_frozen_by_us(value: object) -> TypeGuard[msgspec.Struct]:
+    is_frozen = isinstance(value, msgspec.Struct) and value.__struct_config__.frozen
+    return is_frozen and type(value).__module__.startswith("jobrunner.")
 
 
 def _is_mock(value: object) -> bool:
