@@ -55,6 +55,9 @@ _POLL_S = 5.0
 _NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
 _AVX_512 = "X86_V4 AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
 
+# The version of a file of each library that the base fork server has imported, by path.
+_preloaded_files: dict[str, tuple[int, int] | None] = {}
+
 
 class ForkServerHandle(msgspec.Struct, frozen=True):
     """The agent's handle to the base fork server. Any other process that inherits it must call `close`."""
@@ -324,6 +327,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.engine.shipping.loading.restore import SavedJob
     from jobrunner.protocol.worker import MapOutputs, Winners
 
+    _preloaded_files.update((path, _version_of_file(path)) for path in (numpy.__file__, pyarrow.__file__))
+
     # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
     pyarrow.set_cpu_count(1)
     for name in preload or JOB_MODULES:
@@ -399,8 +404,19 @@ def _enter_environment(code_file: str, *, restart: Callable[[], None], on_instal
     """Use the job's requirements. If they replace a preloaded library, run `restart` in a fresh interpreter."""
     from jobrunner.engine.shipping.loading.environment import enter_environment
 
-    main = partial(processes.run_child, partial(_restarted_main, restart))
-    enter_environment(code_file, on_install=on_install, on_conflict=partial(portability.restart_process, main))
+    enter_environment(code_file, on_install=on_install, on_conflict=partial(_restart_interpreter, restart))
+
+
+def _restart_interpreter(main: Callable[[], None]) -> None:
+    portability.restart_process(partial(processes.run_child, partial(_restarted_main, main)))
+
+
+def _version_of_file(path: str) -> tuple[int, int] | None:
+    """Return a value that changes when the file is installed again."""
+    with contextlib.suppress(OSError):
+        status = os.stat(path)
+        return status.st_ino, status.st_mtime_ns
+    return None
 
 
 def _restarted_main(main: Callable[[], None]) -> None:
@@ -424,6 +440,9 @@ def _import_job(
     result: ipc.ModulesImported | ipc.ImportFailed
     code = None
     try:
+        # Otherwise the job would run with the NumPy or Arrow that was installed when the worker started.
+        if any(_version_of_file(path) != version for path, version in _preloaded_files.items()):
+            _restart_interpreter(restart)
         if request.has_requirements:
             _enter_environment(request.code, restart=restart, on_install=partial(agent.send, ipc.InstallationBegun()))
         _limit_time(request.import_timeout_ms / 1000)

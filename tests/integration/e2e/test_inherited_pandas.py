@@ -124,3 +124,40 @@ def test_tasks_see_what_their_own_import_would_give(scenario: str, tmp_path: Pat
 
     environment = os.environ | {"PYTHONPATH": str(site), "XDG_CACHE_HOME": str(tmp_path / "cache")}
     subprocess.run([sys.executable, "program.py", scenario], cwd=tmp_path, env=environment, check=True, timeout=300)
+
+
+NEW_NUMPY = """
+from pathlib import Path
+import jobrunner as jr
+from jobrunner.testing import LocalCluster
+
+def mark(_):
+    import numpy
+    return getattr(numpy, "MARK", "old")
+
+if __name__ == "__main__":
+    with LocalCluster(directory="cluster", masters=1, workers=1, slots=1, settings={settings}):
+        marks = jr.from_items([1]).map(mark)
+        assert marks.collect(cluster="cluster") == ["old"]
+        module = Path("site-packages/numpy/__init__.py")
+        text = module.read_text()
+        module.unlink()
+        module.write_text(text + "MARK = 'new'")
+        assert marks.collect(cluster="cluster") == ["new"]
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.fresh_interpreters
+def test_job_gets_the_numpy_that_was_installed_after_its_worker_started(tmp_path: Path) -> None:
+    installed = Path(pytest.importorskip("numpy").__file__).parent
+    site = tmp_path / "site-packages"
+    (site / "numpy").mkdir(parents=True)
+    (site / "numpy.libs").symlink_to(installed.with_name("numpy.libs"))
+    for entry in installed.iterdir():
+        if entry.name != "__pycache__":
+            (site / "numpy" / entry.name).symlink_to(entry)
+    (tmp_path / "program.py").write_text(NEW_NUMPY.replace("{settings}", repr(dict(LONG_LEASES))))
+
+    environment = os.environ | {"PYTHONPATH": str(site)}
+    subprocess.run([sys.executable, "program.py"], cwd=tmp_path, env=environment, check=True, timeout=300)
