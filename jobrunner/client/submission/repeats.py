@@ -98,7 +98,9 @@ def _raise_if_committed(request: JobRequest, commit: Commit | None) -> None:
     if key.params != earlier_key.params and not has_params_of(request, earlier_key):
         if any(map(sets_in, request.params.values())):
             # Not all orders of a large set can be tried, and a new job_id would load the same rows twice.
-            advice += ". If jobrunner 0.1.0 ran that job, check its output first: only a large set's order may differ"
+            advice += (
+                ". If jobrunner 0.1.0 ran that job, it may be the same: a large set of its params cannot be compared"
+            )
         raise SpecError(f"{committed} with other parameters, or another limit; {advice}")
     if key.code != earlier_key.code:
         logger.warning("job_id %r was committed with other code; the current code has not run", key.text)

@@ -382,7 +382,10 @@ def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", *, ignores_code: 
         if environment[upgrades.ROWS_FORMAT] != upgrades.release_values()[upgrades.ROWS_FORMAT]:
             raise SpecError(upgrades.refusal(environment, f"{upgrades.ROWS_FORMAT} changed"))
         for change in code_changes(run_of(plan), history.runs[last_run], stages, ignores_code=ignores_code):
-            raise SpecError(upgrades.refusal(environment, change))
+            own_fix = (
+                "" if ignores_code else f". If the change is yours, {option('ignore_code_changes', True)} keeps them"
+            )
+            raise SpecError(upgrades.refusal(environment, change) + own_fix)
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
