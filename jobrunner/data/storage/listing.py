@@ -46,8 +46,8 @@ from jobrunner.data.storage.object_store import Info, find_files, is_denial, ret
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.planning_cache import cached_for_planning
 from jobrunner.data.storage.remote_tree import RemoteTree
-from jobrunner.data.storage.temporary import RESULT_PREFIX
 from jobrunner.data.storage.urls import (
+    RESULT_PREFIX,
     canonical_url,
     is_local,
     is_object_store,

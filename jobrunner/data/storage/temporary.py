@@ -17,11 +17,9 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from pathlib import Path
 
-from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.data.storage.urls import RESULT_PREFIX, is_local, shown_url
 
 logger = logging.getLogger(__name__)
-
-RESULT_PREFIX = "jobrunner-result-"  # Starts the name of the directory of a temporary output, also of a local one.
 
 _OUTPUT_SUFFIX = re.compile(rf"/{RESULT_PREFIX}(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{{16}}/out\Z")
 _CLUSTER_CHARS = 12

@@ -11,6 +11,8 @@ from urllib.parse import unquote
 from jobrunner.data.storage.client_cache import refresh
 from jobrunner.support.errors import SpecError
 
+RESULT_PREFIX = "jobrunner-result-"  # Starts the name of the directory of a temporary output, also of a local one.
+
 # Alternative schemes for the same store. An output is locked by its URL, which must therefore have one spelling.
 _ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
 _LOCAL_PREFIXES = ("file://", "local://")

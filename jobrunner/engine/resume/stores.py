@@ -22,7 +22,7 @@ import msgspec
 from jobrunner.data.storage import capabilities
 from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.filesystem import open_filesystem, stat_info
-from jobrunner.data.storage.object_store import ManifestStore, to_os_error
+from jobrunner.data.storage.object_store import ManifestStore, retry_call, to_os_error
 from jobrunner.data.storage.permissions import make_output_directories
 from jobrunner.data.storage.urls import is_local, is_object_store, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
@@ -228,20 +228,23 @@ class RemoteStore(WorkStore):
     def names(self, directory: str = "") -> list[str]:
         with contextlib.suppress(FileNotFoundError), self._locate(directory) as (filesystem, path):
             filesystem.invalidate_cache()
-            return [name.rstrip("/").rpartition("/")[2] for name in filesystem.ls(path, detail=False)]
+            paths = retry_call(filesystem, path, lambda: filesystem.ls(path, detail=False))
+            return [name.rstrip("/").rpartition("/")[2] for name in paths]
         return []
 
     def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
         with self._locate(name) as (filesystem, path):
             # Small, so one request is enough.
             if name.endswith(JOURNAL):
-                yield bytes(filesystem.cat_file(path))[start:][:length]
+                yield bytes(retry_call(filesystem, path, lambda: filesystem.cat_file(path)))[start:][:length]
                 return
             if length is not None:
-                yield bytes(filesystem.cat_file(path, start=start, end=start + length))
+                end = start + length
+                yield bytes(retry_call(filesystem, path, lambda: filesystem.cat_file(path, start=start, end=end)))
                 return
-            with filesystem.open(path, "rb") as file:
-                yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+            with retry_call(filesystem, path, lambda: filesystem.open(path, "rb")) as file:
+                # A read that fails leaves the position as it was.
+                yield from iter(lambda: retry_call(filesystem, path, lambda: file.read(CHUNK_BYTES)), b"")
 
     def delete(self, lineage: str) -> None:
         with contextlib.suppress(FileNotFoundError), self._locate(lineage) as (filesystem, path):
@@ -263,11 +266,12 @@ class RemoteStore(WorkStore):
         # Object stores have no directories, and `makedirs` would create a bucket.
         if not is_object_store(self.url):
             with self._locate(lineage) as (filesystem, path):
-                filesystem.makedirs(path, exist_ok=True)
+                retry_call(filesystem, path, lambda: filesystem.makedirs(path, exist_ok=True))
 
     def written_ms(self, lineage: str) -> int:
         with self._locate(lineage) as (filesystem, path):
-            times = [stat_info(info, "").mtime_ns for info in filesystem.ls(path, detail=True)]
+            infos = retry_call(filesystem, path, lambda: filesystem.ls(path, detail=True))
+            times = [stat_info(info, "").mtime_ns for info in infos]
         return max(times, default=-1) // 1_000_000
 
 

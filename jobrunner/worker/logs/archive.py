@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.object_store import retry_call
 from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.urls import is_local, local_path, refuse_password, scheme_of, shown_url
 from jobrunner.protocol.values import LogChunk
@@ -106,8 +107,8 @@ class LogArchive:
         with StorageOptions(self._storage_settings).applied():
             filesystem, path = open_filesystem(url)
         if scheme_of(url) in _SCHEMES_WITH_DIRECTORIES:
-            filesystem.makedirs(os.path.dirname(path), exist_ok=True)
-        filesystem.pipe_file(path, data)
+            retry_call(filesystem, path, lambda: filesystem.makedirs(os.path.dirname(path), exist_ok=True))
+        retry_call(filesystem, path, lambda: filesystem.pipe_file(path, data))
 
     def read(self, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogChunk | None:
         """Like `read_log`, but read from the store. Return None if the log is not there. Raises OSError."""
@@ -121,7 +122,7 @@ class LogArchive:
             else:
                 with StorageOptions(self._storage_settings).applied():
                     filesystem, path = open_filesystem(url)
-                data = bytes(filesystem.cat_file(path))
+                data = bytes(retry_call(filesystem, path, lambda: filesystem.cat_file(path)))
         except FileNotFoundError:
             return None
 

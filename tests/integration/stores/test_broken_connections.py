@@ -15,6 +15,7 @@ import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.data.storage import retries
 from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.engine.resume.stores import RemoteStore
 from jobrunner.support.backoff import Backoff
 from tests.support.stores.azure import new_azure_clients
 from tests.support.stores.gcs_server import gcs_endpoint
@@ -125,6 +126,15 @@ def test_output_is_planned_committed_and_verified(site: Site, fault: Fault) -> N
     assert list(jr.open_output(url)) == ROWS
     assert verify_output(url).problems == []
     assert max(counts.values()) > site.cuts
+
+
+@pytest.mark.parametrize("site", ["webhdfs", "s3", "gs", "abfs"], indirect=True)
+@pytest.mark.ci_cases("webhdfs")
+def test_checkpoint_is_listed_and_read(site: Site) -> None:
+    site.cut(DROPPED)
+    store = RemoteStore(site.url)
+    assert store.names("in") == ["a.csv"]
+    assert store.read("in/a.csv") == CSV
 
 
 @pytest.mark.extended

@@ -20,8 +20,9 @@ from msgspec.structs import replace
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.storage.temporary import RESULT_PREFIX, temporary_name
+from jobrunner.data.storage.temporary import temporary_name
 from jobrunner.data.storage.urls import (
+    RESULT_PREFIX,
     canonical_url,
     is_local,
     local_path,
