@@ -4,9 +4,11 @@ The other files in this directory repeat their cases on Paxos with `-m extended`
 """
 
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
+import tomli_w
 
 from jobrunner import Client, ClusterUnavailable
 from jobrunner.cluster.local import start_daemons, start_error
@@ -123,7 +125,9 @@ def test_protocol_changes_only_by_restoring_a_backup(
         directory.file.consensus = str(name)
         settings = directory.path / "cluster.toml"
         before = settings.read_text()
-        settings.write_text(before.replace(f'consensus = "{consensus_of(cluster).protocol}"', f'consensus = "{name}"'))
+        tables = tomllib.loads(before)
+        tables.setdefault("cluster", {})["consensus"] = str(name)
+        settings.write_text(tomli_w.dumps(tables))
 
         start_daemons(directory, [("master", directory.master(0))])
         wait_until(lambda: start_error(directory, "master", directory.master(0)), what="the master to exit")
