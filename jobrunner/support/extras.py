@@ -18,8 +18,8 @@ _ARROW_27 = ("pyarrow>=27", "numpy>=2")
 # A test compares these tables with pyproject.toml.
 DEPENDENCIES = (
     "pyarrow>=18", "numpy>=1.26", "fsspec>=2024.12", "pydantic>=2.7", "msgspec>=0.23", "aiohttp>=3.14.1",
-    "prometheus-client>=0.22", "aiohttp-sse>=3.0", "uvloop>=0.19", "isal>=1.6", "lz4>=4.3.2", "cloudpickle>=3.0",
-    "typer>=0.19,<0.29", "psutil>=5.9.4", "rich>=13.7", "uv>=0.13", "packaging>=23", "tomli-w>=1",
+    "yarl>=1.17", "prometheus-client>=0.22", "aiohttp-sse>=3.0", "uvloop>=0.19", "isal>=1.6", "lz4>=4.3.2",
+    "cloudpickle>=3.0", "typer>=0.19,<0.29", "psutil>=5.9.4", "rich>=13.7", "uv>=0.13", "packaging>=23", "tomli-w>=1",
     "threadpoolctl>=3.5",
 )  # fmt: skip
 REQUIREMENTS = {
