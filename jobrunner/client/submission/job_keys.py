@@ -44,11 +44,12 @@ def has_params_of(request: JobRequest, stored: JobKey) -> bool:
 
 
 def _orders_of(items: SetLiteral) -> list[Sequence[str]]:
+    if len(items) <= _SHUFFLED_ITEMS_MAX:
+        return list(permutations(items))
+
     # A large set has too many. If its items are numbers, or the hash seed is fixed, it likely had this process's order.
     own_order = list(map(repr, literal_eval(repr(items))))
-    if len(items) > _SHUFFLED_ITEMS_MAX:
-        return [items, own_order]
-    return list(permutations(items))
+    return [items, own_order]
 
 
 def _params_digest(params: Mapping[str, object], limit: int) -> str:
