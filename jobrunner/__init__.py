@@ -45,15 +45,10 @@ if TYPE_CHECKING:
     from jobrunner.connectors.warc.format import Warc
     from jobrunner.data.formats.binary.fixed_length import FixedLength
     from jobrunner.data.formats.binary.whole_files import File, Files
-    from jobrunner.data.formats.inputs import (
-        ByteRange,
-        FileInputFormat,
-        InputFormat,
-        InputSplit,
-        ReadContext,
-        RecordReader,
-    )
+    from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
     from jobrunner.data.formats.outputs import OutputFormat, RecordWriter, RowWriter
+    from jobrunner.data.formats.read_context import ByteRange, InputSplit, ReadContext
+    from jobrunner.data.formats.record_reader import RecordReader
     from jobrunner.data.formats.tabular.arrow_ipc import Arrow
     from jobrunner.data.formats.tabular.parquet import Parquet
     from jobrunner.data.formats.textual.csv import Csv
@@ -186,9 +181,9 @@ _NAMES_BY_MODULE = {
     "jobrunner.data.formats.textual.csv": ("Csv",),
     "jobrunner.data.formats.binary.fixed_length": ("FixedLength",),
     "jobrunner.connectors.database.format": ("Database",),
-    "jobrunner.data.formats.inputs": (
-        "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
-    ),
+    "jobrunner.data.formats.inputs": ("FileInputFormat", "InputFormat"),
+    "jobrunner.data.formats.read_context": ("ByteRange", "InputSplit", "ReadContext"),
+    "jobrunner.data.formats.record_reader": ("RecordReader",),
     "jobrunner.data.formats.textual.jsonl": ("JsonLines",),
     "jobrunner.connectors.delta.format": ("Delta",),
     "jobrunner.connectors.iceberg.format": ("Iceberg",),

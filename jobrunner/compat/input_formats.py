@@ -25,15 +25,10 @@ from jobrunner.compat.lines import (
 )
 from jobrunner.connectors.sequence_file import SequenceFile, read_header
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_content
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    FileSource,
-    ReadContext,
-    RecordReader,
-    SeekingFormat,
-)
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineSource
 from jobrunner.data.storage.filesystem import open_input, read_exactly, read_head
 from jobrunner.data.storage.urls import shown_url

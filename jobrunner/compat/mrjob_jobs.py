@@ -28,9 +28,7 @@ from jobrunner.compat.steps import HadoopStep, SideFiles, StepPhase, choose_clas
 from jobrunner.compat.workspace import Filter  # A function from blocks of lines to blocks of lines.
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.engine.shipping.packing.local_modules import find_modules
-from jobrunner.support.bytecode import (
-    nested_code,
-)
+from jobrunner.support.bytecode import nested_code
 from jobrunner.support.errors import JobrunnerError, SpecError
 
 logger = logging.getLogger(__name__)

@@ -18,11 +18,13 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
+from jobrunner.data.formats.inputs import SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, compression, pa
 from jobrunner.data.formats.markers import find_marker, sync_marker
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import BadOutput, DataSink, OutputFormat, PartSink, RecordWriter, RowWriter
+from jobrunner.data.formats.read_context import ByteRange
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.tabular.tables import open_pairs
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput

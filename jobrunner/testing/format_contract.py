@@ -21,8 +21,10 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.data.columns.rows import capture_rows, field_names
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart, part_sink, writing, writing_rows
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.readers import open_range, open_split
 from jobrunner.data.formats.registry import input_format, is_built_in, output_format
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.formats.values.batches import BatchConversionError

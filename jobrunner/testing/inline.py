@@ -17,7 +17,8 @@ from jobrunner.client.submission.requests import make_request
 from jobrunner.cluster.run_directory import locked_temporary_directory
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.rows import field_names
-from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.read_context import InputSplit, ReadContext
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key

@@ -22,7 +22,8 @@ from jobrunner.commit.manifest import Manifest, Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext, unwrapped
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped
+from jobrunner.data.formats.read_context import InputSplit, ReadContext
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.storage.blobs import BlobSpools

@@ -8,7 +8,8 @@ import msgspec
 
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.trial import trial_division
-from jobrunner.data.formats.inputs import FileInputFormat, with_planning
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.read_context import with_planning
 from jobrunner.data.formats.source_kinds import scan_listing_of, shows_file_names
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.planner.build import logged_bytes_max

@@ -12,7 +12,8 @@ from itertools import islice
 from typing import Any
 
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import RecordReader, open_file_range
+from jobrunner.data.formats.readers import open_file_range
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.slot_state import new_slot

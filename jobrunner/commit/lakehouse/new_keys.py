@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from jobrunner.commit.committer import key_conflict
-from jobrunner.data.formats.inputs import rows_of
+from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.lakehouse.table import (
     DataFile,
     LakehouseTarget,

@@ -9,7 +9,7 @@ from jobrunner.commit.lakehouse.discovery import find_table, job_file, job_ids
 from jobrunner.commit.lakehouse.protocol import BAD_RECORDS_ROOT, COMMITS, TableJob, TableManifest, read_json
 from jobrunner.commit.manifest import Manifest
 from jobrunner.commit.reader import Output
-from jobrunner.data.formats.inputs import rows_of
+from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.table import TableAddress, TableContents, table_errors
 from jobrunner.data.formats.lazy_imports import pa

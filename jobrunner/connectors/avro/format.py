@@ -23,7 +23,6 @@ from uuid import UUID
 from jobrunner.connectors.avro.library import fastavro
 from jobrunner.connectors.avro.writer import AvroRowWriter, avro_schema, logical_type
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import compression, pa, value_types
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.outputs import (
@@ -35,6 +34,8 @@ from jobrunner.data.formats.outputs import (
     StoredPart,
     refuse_input_options,
 )
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any, BinaryIO
 
 from jobrunner.connectors.avro.library import fastavro
-from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.markers import sync_marker
 from jobrunner.data.formats.outputs import CHUNK_PAIRS, BadOutput, RowWriter

@@ -22,9 +22,11 @@ from jobrunner.connectors.database.read_ahead import read_ahead
 from jobrunner.connectors.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, planning_of, rows_of
+from jobrunner.data.formats.dict_rows import rows_of
+from jobrunner.data.formats.inputs import DataSource, InputFormat
 from jobrunner.data.formats.options import normalize_column_names
 from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
 from jobrunner.data.formats.source_kinds import QuerySource
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.urls import shown_url

@@ -20,12 +20,13 @@ from jobrunner.connectors.database.address import (
 )
 from jobrunner.connectors.database.output import DatabaseOutput
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, Mode
-from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, TableScan, overrides
+from jobrunner.data.formats.inputs import InputFormat, TableScan, overrides
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, normalize_column_names
 from jobrunner.data.formats.outputs import DatabaseFormat, DataSink, RowWriter, merge_rule_of
 from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.read_context import InputSplit, ReadContext
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.scans import ScanFilter, UnreadableSourceError
 from jobrunner.data.formats.source_kinds import QuerySource

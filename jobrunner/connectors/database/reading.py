@@ -17,7 +17,8 @@ import pyarrow as pa
 from jobrunner.connectors.database.address import DatabaseAddress, DatabaseError, Relation, database_errors
 from jobrunner.connectors.database.read_ahead import read_ahead
 from jobrunner.connectors.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
-from jobrunner.data.formats.inputs import InputSplit, ReadContext, ScanSelection, TableScan, planning_of
+from jobrunner.data.formats.inputs import ScanSelection, TableScan
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
 from jobrunner.data.formats.scans import ColumnTest, ScanFilter
 from jobrunner.support.errors import BadInput, SpecError, StorageFailed
 from jobrunner.support.extras import install_command

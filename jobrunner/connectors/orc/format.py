@@ -21,9 +21,9 @@ import msgspec
 
 from jobrunner.connectors.orc.footer import OrcFooter, OrcType, OrcTypeKind
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.options import check_choice
+from jobrunner.data.formats.read_context import ByteRange
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_groups import with_row_count

@@ -29,9 +29,11 @@ from jobrunner.data.formats.detection import (
     detect_compression,
     require_magic,
 )
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, FileSource, RecordReader
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource
 from jobrunner.data.formats.lazy_imports import compression, pa
 from jobrunner.data.formats.markers import find_marker
+from jobrunner.data.formats.read_context import ByteRange
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.storage.filesystem import BlockStream
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError

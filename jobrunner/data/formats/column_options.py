@@ -8,9 +8,10 @@ from typing import Any, ClassVar, cast
 
 from msgspec.structs import force_setattr, replace
 
-from jobrunner.data.formats.inputs import FileInputFormat, FileSource, ReadContext
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import PlannerHints, hints_of
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT

@@ -7,8 +7,10 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.data.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.read_context import ReadContext, SkipRecord
+from jobrunner.data.formats.readers import open_file_range
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInput
 
@@ -31,7 +33,7 @@ class RecordBudget:
         progress: Callable[[], None] | None = None,
         scratch_directory: Callable[[], str | None] = lambda: None,
     ) -> RecordReader:
-        """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
+        """Like `formats.readers.open_file_range`, but the reader stops when the budget is used up."""
         bad_records_seen: list[tuple[RecordPosition, str, str]] = []
         # `_LimitedReader` applies the real policy.
         skipping_plan = msgspec.structs.replace(plan, bad_records="skip")

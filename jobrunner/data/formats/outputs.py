@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 import msgspec
 
 from jobrunner.data.columns.fields import MapDict
-from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
+from jobrunner.data.formats.dict_rows import rows_of
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import (
     arrow_types,
     column_texts,
@@ -35,6 +36,7 @@ from jobrunner.data.formats.lazy_imports import (
 )
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import PlannerHints, PublicStructMeta
+from jobrunner.data.formats.readers import read_whole
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import compression_of, shown_url

@@ -14,25 +14,25 @@ import pyarrow as pa
 from jobrunner.data.columns.conversion import conform_batch, without_null_categories
 from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError
 from jobrunner.data.formats.inputs import (
-    ByteRange,
     DataSource,
     FileInputFormat,
     FileSource,
     FormatWrapper,
     InputFormat,
-    InputSplit,
-    ReadContext,
-    RecordReader,
-    ScanWork,
-    count_skipped_files,
-    open_range,
-    open_split,
     overrides,
-    path_value,
-    planning_of,
     unwrapped,
 )
 from jobrunner.data.formats.provenance import Provenance, TableVersion
+from jobrunner.data.formats.read_context import (
+    ByteRange,
+    InputSplit,
+    ReadContext,
+    ScanWork,
+    count_skipped_files,
+    planning_of,
+)
+from jobrunner.data.formats.readers import open_range, open_split, path_value
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.source_kinds import ListedFileSource
 from jobrunner.data.storage.listing import Listing

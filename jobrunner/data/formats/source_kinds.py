@@ -4,7 +4,8 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import DataSource, FileInputFormat, FileSource, InputFormat, ScanWork, has_own_schema
+from jobrunner.data.formats.inputs import DataSource, FileInputFormat, FileSource, InputFormat, has_own_schema
+from jobrunner.data.formats.read_context import ScanWork
 
 if TYPE_CHECKING:
     from jobrunner.data.storage.listing import Listing

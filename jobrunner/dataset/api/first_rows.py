@@ -15,7 +15,9 @@ from jobrunner.connectors.database.address import parse_address
 from jobrunner.data.columns.rows import decode_arrow_schema
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.detection import is_zip
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
+from jobrunner.data.formats.read_context import ByteRange
+from jobrunner.data.formats.readers import open_range, open_split
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs

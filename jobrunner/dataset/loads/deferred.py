@@ -15,12 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
-from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, overrides, with_planning
+from jobrunner.data.formats.inputs import FileInputFormat, overrides
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat, merge_rule_of
 from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.read_context import ExpectedColumns, with_planning
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource

@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
-from jobrunner.data.formats.inputs import FileInputFormat, ReadContext, unwrapped
+from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.storage.listing import list_inputs

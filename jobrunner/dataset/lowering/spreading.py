@@ -17,7 +17,8 @@ import msgspec
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, InputFormat, unwrapped
+from jobrunner.data.formats.file_checks import RECORD_SPLIT_BYTES_MAX
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.source_kinds import MemorySource, scan_listing_of, scan_work_of, urls_or_default
 from jobrunner.data.formats.textual.jsonl import JsonLines

@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.inputs import RecordReader, RowConversionError, rows_of
+from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches, value_types
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arguments import BatchFormat

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from jobrunner.data.formats.inputs import KnownPositions, RecordReader
+from jobrunner.data.formats.record_reader import KnownPositions, RecordReader
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, task
 from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor
 from jobrunner.support.ids import RecordPosition

@@ -16,7 +16,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import batch_of, binary_column, number_column, numbers_of
 from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import RecordReader
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.dataset.operators.chain import OnBatches, Operator, chained, tracked_records
 from jobrunner.dataset.operators.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.operators.origins import mark_of_row, task_cursor

@@ -11,9 +11,9 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
-from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.read_context import ExpectedColumns
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.source_kinds import urls_or_default
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource

@@ -10,15 +10,10 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import batch_of, text_column
 from jobrunner.data.columns.types import value_type
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    ReadContext,
-    ignore_record,
-    open_range,
-    planning_of,
-)
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import value_texts
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, ignore_record, planning_of
+from jobrunner.data.formats.readers import open_range
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import map_urls

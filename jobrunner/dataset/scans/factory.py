@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.read_context import ExpectedColumns, with_planning
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.source_kinds import may_know_columns, urls_or_default

@@ -17,19 +17,19 @@ from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import NoCommonType, plain_schema, value_type, wider_type
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.inputs import (
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.lazy_imports import row_values, value_texts
+from jobrunner.data.formats.options import hints_of, with_hints
+from jobrunner.data.formats.projection import NarrowedFiles
+from jobrunner.data.formats.read_context import (
     BLANK_COLUMNS,
     UNREADABLE_COLUMNS,
-    FileInputFormat,
     ReadContext,
     ScanWork,
     opening_bytes,
     planning_of,
     with_planning,
 )
-from jobrunner.data.formats.lazy_imports import row_values, value_texts
-from jobrunner.data.formats.options import hints_of, with_hints
-from jobrunner.data.formats.projection import NarrowedFiles
 from jobrunner.data.formats.scans import CONSTANT_BYTES, TableSize, UnreadableSourceError
 from jobrunner.data.formats.schemas import load_schema
 from jobrunner.data.formats.tabular.columnar import ColumnFormat

@@ -10,15 +10,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.job import Input
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    ReadContext,
-    ignore_record,
-    open_range,
-    open_split,
-    reading_ranges,
-)
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, ignore_record
+from jobrunner.data.formats.readers import open_range, open_split, reading_ranges
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.scans import TableSize, UnreadableSourceError
 from jobrunner.data.formats.source_kinds import scan_listing_of

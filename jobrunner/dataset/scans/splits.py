@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import plain_schema
-from jobrunner.data.formats.inputs import InputFormat, ReadContext, TableScan
+from jobrunner.data.formats.inputs import InputFormat, TableScan
 from jobrunner.data.formats.projection import NarrowedSplits
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression

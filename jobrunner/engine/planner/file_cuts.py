@@ -18,7 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, ReadContext, with_planning
+from jobrunner.data.formats.file_checks import RECORD_SPLIT_BYTES_MAX
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.read_context import ReadContext, with_planning
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.storage.urls import compression_of

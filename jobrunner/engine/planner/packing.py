@@ -13,7 +13,8 @@ from itertools import pairwise
 import msgspec
 
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import FileInputFormat, opening_bytes
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.read_context import opening_bytes
 from jobrunner.engine.planner.task_goals import PreferredTasks, RequiredTasks, SplitBySize, TaskGoal, bytes_to_split
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection

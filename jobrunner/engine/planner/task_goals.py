@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.data.formats.inputs import FileSource, ScanWork, opening_bytes
+from jobrunner.data.formats.inputs import FileSource
+from jobrunner.data.formats.read_context import ScanWork, opening_bytes
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.engine.planner.counts import SPLITS_PER_SLOT, TASKS_MAX_DIVISOR, small_split_bytes, split_bytes_for
 from jobrunner.engine.planner.workloads import Workload

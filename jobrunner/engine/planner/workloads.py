@@ -5,7 +5,8 @@ from collections.abc import Callable
 import msgspec
 
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.inputs import InputFormat, ScanWork, unwrapped
+from jobrunner.data.formats.inputs import InputFormat, unwrapped
+from jobrunner.data.formats.read_context import ScanWork
 from jobrunner.data.formats.source_kinds import MemorySource, QuerySource, scan_work_of
 from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.traits import (

@@ -11,16 +11,11 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    ReadContext,
-    RecordReader,
-    open_file_range,
-    reading_ranges,
-    with_planning,
-)
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.limit import RecordBudget
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, with_planning
+from jobrunner.data.formats.readers import open_file_range, reading_ranges
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
 from jobrunner.data.storage.urls import is_local, local_path, shown_url
 from jobrunner.engine.functions.context import SplitInfo, StoredBatches, Task, UnknownSplit

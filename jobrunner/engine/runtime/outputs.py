@@ -28,7 +28,7 @@ from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.rows import capture_row, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
-from jobrunner.data.formats.inputs import rows_of
+from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.outputs import BadOutput, PartWriter, part_sink, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import PartFileSplitter

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state

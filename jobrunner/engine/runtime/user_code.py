@@ -23,7 +23,8 @@ import msgspec
 
 import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
-from jobrunner.data.formats.inputs import BadRecord, RecordReader
+from jobrunner.data.formats.read_context import BadRecord
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import SplitInfo, Task, UnknownSplit, task

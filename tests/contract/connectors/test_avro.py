@@ -13,7 +13,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Avro
-from jobrunner.data.formats.inputs import BadRecord
+from jobrunner.data.formats.read_context import BadRecord
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
 from tests.support.formats.format_io import read_file, records_by_range

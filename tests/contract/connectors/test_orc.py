@@ -13,7 +13,8 @@ import pyorc
 import pytest
 
 from jobrunner import Orc
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, open_range
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.readers import open_range
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format

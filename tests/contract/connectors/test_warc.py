@@ -12,7 +12,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Text, Warc
-from jobrunner.data.formats.inputs import BadRecord, open_range
+from jobrunner.data.formats.read_context import BadRecord
+from jobrunner.data.formats.readers import open_range
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format

@@ -71,7 +71,7 @@ def test_error_in_reader_shows_its_line_and_file(home: Path) -> None:
     done = python(home, "-m", "jobrunner", "run", "job.py", "in", "--masters", "1", "--set", "attempt.failures_max=1")
     assert done.returncode == 1
     assert 'job.py", line 12, in read' in done.stderr and f"Frames was reading {home / 'in'}" in done.stderr
-    assert "data/formats/inputs.py" not in done.stderr
+    assert "data/formats/readers.py" not in done.stderr
 
 
 def test_format_that_workers_cannot_import_ships_by_value(home: Path) -> None:

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner import Job, JsonLines, SpecError, Sum, counter, param
-from jobrunner.data.formats.inputs import InputFormat, InputSplit
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.read_context import InputSplit
 from jobrunner.support.spec.params import read_outside
 from jobrunner.testing import run_inline
 

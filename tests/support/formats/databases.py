@@ -5,7 +5,7 @@ import operator
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.data.formats.inputs import ReadContext
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.scans.factory import open_scan
 from tests.support.formats.scans import table_of

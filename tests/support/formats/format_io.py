@@ -8,7 +8,8 @@ from typing import Any
 import pyarrow.parquet as pq
 
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, SkipRecord, open_file_range, open_range
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, SkipRecord
+from jobrunner.data.formats.readers import open_file_range, open_range
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan

@@ -16,9 +16,10 @@ import jobrunner as jr
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
-from jobrunner.data.formats.inputs import ReadContext, open_split
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.outputs import writing_rows
+from jobrunner.data.formats.read_context import ReadContext
+from jobrunner.data.formats.readers import open_split
 from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.protocol.run_report import Commit

@@ -3,7 +3,8 @@
 from collections.abc import Container, Sequence
 
 from jobrunner.client.submission.input_check import StoredFiles
-from jobrunner.data.formats.inputs import InputFormat, ReadContext
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.engine.planner.splits import InputDivision, plan_splits
 from jobrunner.engine.planner.task_goals import SplitRequest

@@ -91,7 +91,7 @@ def test_truncated_sequence_file_error_names_file(tmp_path: Path) -> None:
 
 def test_unsupported_writable_is_rejected_before_job_starts(tmp_path: Path) -> None:
     """Serialized Java objects, for example, cannot be decoded."""
-    from jobrunner.data.formats.inputs import ReadContext
+    from jobrunner.data.formats.read_context import ReadContext
     from jobrunner.data.storage.listing import list_inputs
 
     data = (FILES / "texts.seq").read_bytes().replace(b"IntWritable", b"MapWritable")

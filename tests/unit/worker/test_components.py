@@ -16,7 +16,7 @@ import msgspec
 import pyarrow
 import pytest
 
-from jobrunner.data.formats.inputs import BadRecord
+from jobrunner.data.formats.read_context import BadRecord
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.engine.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
 from jobrunner.engine.functions.reducers import BadValue

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
-from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
+from jobrunner.data.formats.inputs import SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -21,6 +21,8 @@ from jobrunner.data.formats.outputs import (
     RecordWriter,
     StoredPart,
 )
+from jobrunner.data.formats.read_context import ByteRange
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.text import as_binary, as_bytes
 from jobrunner.data.storage.filesystem import changed_error
 from jobrunner.support.errors import BadInput, SpecError

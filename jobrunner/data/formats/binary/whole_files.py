@@ -9,7 +9,9 @@ from typing import IO, Any, BinaryIO, Literal, cast, overload
 
 import msgspec
 
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, FileSource, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.storage.filesystem import check_unchanged_if_needed, open_input, read_exactly
 from jobrunner.data.storage.options import current_storage
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, RemoteFile
@@ -188,7 +190,7 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
         return set(range(len(files)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.open_source().range_reader(byte_range)
+        return _WholeFileSource(self).range_reader(byte_range)
 
     def open_source(self) -> FileSource:
         return _WholeFileSource(self)

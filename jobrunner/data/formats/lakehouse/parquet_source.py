@@ -7,15 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, cast
 
-from jobrunner.data.formats.inputs import InputSplit, ReadContext, TableScan, planning_of
+from jobrunner.data.formats.inputs import TableScan
 from jobrunner.data.formats.lakehouse.formats import TableSource, load_snapshot
-from jobrunner.data.formats.lakehouse.table import (
-    ParquetSnapshot,
-    TableAddress,
-    as_parquet,
-    table_errors,
-)
+from jobrunner.data.formats.lakehouse.table import ParquetSnapshot, TableAddress, as_parquet, table_errors
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
 from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.support.errors import SpecError
 

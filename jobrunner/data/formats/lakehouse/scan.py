@@ -24,9 +24,9 @@ from msgspec.structs import replace
 from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, text_scalar
 from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
 from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, is_list, with_fields
-from jobrunner.data.formats.inputs import InputSplit, ReadContext, count_skipped_files, planning_of
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, map_fields
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, count_skipped_files, planning_of
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.data.formats.tabular.parquet_footers import groups_within

@@ -10,24 +10,13 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.data.columns.types import is_list, with_fields
-from jobrunner.data.formats.inputs import (
-    InputSplit,
-    ReadContext,
-    ScanSelection,
-    ScanWork,
-    TableScan,
-    map_files,
-    opening_bytes,
-    planning_of,
-)
+from jobrunner.data.formats.file_checks import map_files
+from jobrunner.data.formats.inputs import ScanSelection, TableScan
 from jobrunner.data.formats.lakehouse import scan as snapshots
 from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.lakehouse.table import ParquetSnapshot, TableAddress, table_errors
-from jobrunner.data.formats.scans import (
-    CONSTANT_BYTES,
-    ScanFilter,
-    TableSize,
-)
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, ScanWork, opening_bytes, planning_of
+from jobrunner.data.formats.scans import CONSTANT_BYTES, ScanFilter, TableSize
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import unified_schema

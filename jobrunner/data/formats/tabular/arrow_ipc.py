@@ -19,9 +19,9 @@ from functools import cached_property
 from typing import Any, BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
 from jobrunner.data.formats.outputs import DataSink, ReadBatches, RecordWriter, RowWriter, refuse_input_options
+from jobrunner.data.formats.read_context import ByteRange
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnarSource, ColumnFormat, has_variant
 from jobrunner.data.formats.tabular.tables import ColumnarSink, TableFormat, open_pairs
 from jobrunner.data.formats.values.spool import open_ipc_stream

@@ -12,25 +12,15 @@ import msgspec
 
 from jobrunner.data.formats.column_options import with_stored_columns
 from jobrunner.data.formats.detection import HEAD_BYTES
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    FileSource,
-    FormatWrapper,
-    ReadContext,
-    RecordReader,
-    RowConversionError,
-    SeekingFormat,
-    map_files,
-    open_range,
-    refuse_files,
-    repeated_name,
-    rows_of,
-    sample_of,
-)
+from jobrunner.data.formats.dict_rows import RowConversionError, repeated_name, rows_of
+from jobrunner.data.formats.file_checks import map_files, refuse_files, sample_of
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource, FormatWrapper, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, pa
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.options import check_choice
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.readers import open_range
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.storage.blobs import is_blob_name
 from jobrunner.data.storage.filesystem import open_input

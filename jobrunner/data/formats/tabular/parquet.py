@@ -17,7 +17,6 @@ import msgspec
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, planning_of, record_index_range
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, conversion, pa, pq, value_texts
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import (
@@ -28,6 +27,7 @@ from jobrunner.data.formats.outputs import (
     RowWriter,
     refuse_input_options,
 )
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, planning_of, record_index_range
 from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.data.formats.tabular.parquet_groups import (

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from jobrunner.data.columns.types import UNITS
-from jobrunner.data.formats.inputs import map_files
+from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
 from jobrunner.data.formats.tabular.parquet_groups import (

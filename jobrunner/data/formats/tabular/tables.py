@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 
 from msgspec.structs import force_setattr
 
-from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa, row_values, value_types
 from jobrunner.data.formats.outputs import PartitionedFormat, PartSink, RecordWriter, RowWriter, StoredPart
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema

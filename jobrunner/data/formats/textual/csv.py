@@ -17,7 +17,6 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pa_csv, pc, row_values, value_types
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -30,6 +29,8 @@ from jobrunner.data.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import CsvBatchReader, CsvReader
 from jobrunner.data.formats.textual.csv_schema import check_columns, infer_schema, refuse_inference

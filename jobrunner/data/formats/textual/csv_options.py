@@ -11,10 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, overrides
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.readers import open_range
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.textual.csv_sample import sample_spans_lines
 from jobrunner.data.formats.textual.lines import LineFormat, LineSource

@@ -26,9 +26,10 @@ import msgspec
 
 from jobrunner.data.formats.bad_records import line_numbers
 from jobrunner.data.formats.detection import open_text
-from jobrunner.data.formats.inputs import BadRecord, ByteRange, dicts_of, ignore_record
+from jobrunner.data.formats.dict_rows import dicts_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, np, pa, pa_csv, pc, value_texts
 from jobrunner.data.formats.options import hints_of
+from jobrunner.data.formats.read_context import BadRecord, ByteRange, ignore_record
 from jobrunner.data.formats.textual.csv_escapes import DatabaseTextReader, with_doubled_quotes
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.lines import BatchReader, LineReader

@@ -20,17 +20,16 @@ from typing import BinaryIO
 from msgspec.structs import astuple, replace
 
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
-from jobrunner.data.formats.inputs import (
+from jobrunner.data.formats.file_checks import map_files, sample_of
+from jobrunner.data.formats.lazy_imports import arrow, pa, pc, value_texts
+from jobrunner.data.formats.read_context import (
     BLANK_COLUMNS,
     UNREADABLE_COLUMNS,
     ByteRange,
     ReadContext,
     ignore_record,
-    map_files,
     planning_of,
-    sample_of,
 )
-from jobrunner.data.formats.lazy_imports import arrow, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import (
     NULL_SPELLINGS,

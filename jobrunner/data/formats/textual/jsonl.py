@@ -20,18 +20,8 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    InputFormat,
-    ReadContext,
-    RecordReader,
-    open_range,
-    overrides,
-    path_value,
-    rows_of,
-    unsplittable_error,
-)
+from jobrunner.data.formats.dict_rows import rows_of
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
 from jobrunner.data.formats.lazy_imports import (
     arrow,
     arrow_types,
@@ -59,6 +49,9 @@ from jobrunner.data.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, unsplittable_error
+from jobrunner.data.formats.readers import open_range, path_value
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.formats.textual.json_documents import (

@@ -35,18 +35,11 @@ from jobrunner.data.formats.detection import (
     is_zip,
     open_text,
 )
-from jobrunner.data.formats.inputs import (
-    BadRecord,
-    ByteRange,
-    FileInputFormat,
-    FileSource,
-    ReadContext,
-    RecordReader,
-    is_archive,
-    refuse_files,
-    unsplittable_error,
-)
+from jobrunner.data.formats.file_checks import is_archive, refuse_files
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.read_context import BadRecord, ByteRange, ReadContext, unsplittable_error
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.storage.filesystem import changed_error, open_input, read_exactly
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput

@@ -26,7 +26,6 @@ from typing import Any, BinaryIO, cast
 
 import msgspec
 
-from jobrunner.data.formats.inputs import ByteRange, RecordReader
 from jobrunner.data.formats.lazy_imports import (
     arrow,
     column_texts,
@@ -51,6 +50,8 @@ from jobrunner.data.formats.outputs import (
     as_pair,
     refuse_input_options,
 )
+from jobrunner.data.formats.read_context import ByteRange
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.support.dates import Standard
 from jobrunner.support.spec.column_types import ColumnType

@@ -8,18 +8,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobrunner.data.formats.inputs import (
-    DataSource,
-    FormatScan,
-    InputFormat,
-    InputSplit,
-    ReadContext,
-    ScanSelection,
-    TableScan,
-    planning_of,
-    repeated_name,
-)
+from jobrunner.data.formats.dict_rows import repeated_name
+from jobrunner.data.formats.inputs import DataSource, FormatScan, InputFormat, ScanSelection, TableScan
 from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
 from jobrunner.data.formats.scans import ScanFilter, TableSize
 from jobrunner.data.formats.source_kinds import MemorySource
 from jobrunner.support.errors import SpecError

@@ -15,8 +15,10 @@ from itertools import pairwise
 from types import FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import DataSource, InputFormat
 from jobrunner.data.formats.lazy_imports import pa, value_batches
+from jobrunner.data.formats.read_context import InputSplit, ReadContext
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.source_kinds import MemorySource
 from jobrunner.support.dates import Standard
 from jobrunner.support.errors import SpecError

@@ -40,7 +40,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.data.formats.outputs import BadOutput, DerivedPartitionSink, OutputFormat, RowTextEncoder, part_sink
 from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext, decode_table, encode_table

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers
-from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.dataset.operators.tables.batches import select_columns, take
 from jobrunner.dataset.operators.tables.keys import row_hashes
 from jobrunner.engine.functions.context import task

@@ -32,7 +32,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.data.columns.rows import column_of, shared_fields
-from jobrunner.data.formats.inputs import dicts_of
+from jobrunner.data.formats.dict_rows import dicts_of
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.support.dates import Standard

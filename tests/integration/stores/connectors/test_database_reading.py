@@ -14,7 +14,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.connectors.database import source
-from jobrunner.data.formats.inputs import ReadContext
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.support.errors import BadInput
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until

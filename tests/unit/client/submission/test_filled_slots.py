@@ -14,7 +14,8 @@ import jobrunner as jr
 from jobrunner.client.submission.input_check import StoredFiles
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
-from jobrunner.data.formats.inputs import ScanWork, open_file_range
+from jobrunner.data.formats.read_context import ScanWork
+from jobrunner.data.formats.readers import open_file_range
 from jobrunner.engine.planner import file_cuts, task_goals
 from jobrunner.engine.planner.splits import plan_splits
 from jobrunner.engine.planner.task_goals import SplitRequest

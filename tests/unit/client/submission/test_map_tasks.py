@@ -17,22 +17,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner import (
-    Input,
-    Job,
-    SpecError,
-    Step,
-    batch,
-    from_items,
-    read_csv,
-    read_json,
-    read_parquet,
-    whole_split,
-)
+from jobrunner import Input, Job, SpecError, Step, batch, from_items, read_csv, read_json, read_parquet, whole_split
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
 from jobrunner.data.formats.binary.whole_files import new_file
-from jobrunner.data.formats.inputs import open_file_range
+from jobrunner.data.formats.readers import open_file_range
 from jobrunner.data.storage.filesystem import InputChanged, stat_input
 from jobrunner.engine.planner.packing import FileToSplit, _balanced_splits
 from jobrunner.engine.planner.task_goals import RequiredTasks

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from jobrunner import Csv, JsonLines, Parquet, Text
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import InputFormat, open_file_range
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.readers import open_file_range
 from jobrunner.support.errors import BadInput, NonRetryableError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import ErrorPolicy

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from jobrunner import Csv, Parquet, Text
 from jobrunner.client.submission.input_check import StoredFiles
 from jobrunner.data.formats.detection import estimate_text_bytes
-from jobrunner.data.formats.inputs import open_file_range
+from jobrunner.data.formats.readers import open_file_range
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.planner.splits import plan_splits
@@ -28,12 +28,7 @@ from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.engine.planner.workloads import Workload
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import InputSection
-from jobrunner.support.spec.plan_values import (
-    FileRange,
-    InputFile,
-    InputPlan,
-    TextRanges,
-)
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, TextRanges
 from tests.support.inline.splits import division_of
 
 TEXT = random.Random(1).randbytes(20_000).hex("\n", 10).encode()

@@ -13,7 +13,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Csv
-from jobrunner.data.formats.inputs import BadRecord, ReadContext, ignore_record, open_range
+from jobrunner.data.formats.read_context import BadRecord, ReadContext, ignore_record
+from jobrunner.data.formats.readers import open_range
 from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.data.formats.textual import csv_schema
 from jobrunner.data.storage.filesystem import stat_input

@@ -19,7 +19,7 @@ import jobrunner as jr
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.requests import make_request
 from jobrunner.commit.manifest import Manifest, encode_manifest, listed_names
-from jobrunner.data.formats import inputs, registry
+from jobrunner.data.formats import readers, registry
 from jobrunner.data.formats.outputs import writing
 from jobrunner.data.formats.registry import BUILT_IN, describe_format, load_format, output_format, stored_format
 from jobrunner.data.storage.filesystem import stat_input
@@ -99,7 +99,7 @@ def test_uncopyable_record_is_mapped_before_reader_advances(path: Path) -> None:
         while stream.readinto(buffer):
             yield memoryview(buffer)
 
-    reader = inputs.open_range(Reads(views), jr.ByteRange(stat_input(str(path)), 0, 4, jr.ReadContext()))
+    reader = readers.open_range(Reads(views), jr.ByteRange(stat_input(str(path)), 0, 4, jr.ReadContext()))
     assert [bytes(view) for views in reader for view in views] == [b"a\n", b"b\n"]
 
 
@@ -190,7 +190,7 @@ def test_swallowed_read_error_fails_attempt_as_storage_error(path: Path, monkeyp
         def read(self, size: Any = -1) -> bytes:
             raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(inputs, "open_input", lambda url: Broken())
+    monkeypatch.setattr(readers, "open_input", lambda url: Broken())
     with pytest.raises(OSError, match=str(path)) as caught:
         read(Reads(forgiving), path)
     # That frame would make it a user error.

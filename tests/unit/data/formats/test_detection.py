@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.data.formats.detection import check_encoding, is_splittable
-from jobrunner.data.formats.inputs import InputFormat, ReadContext
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text, encode_text

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import JsonLines
-from jobrunner.data.formats.inputs import BadRecord, ReadContext
+from jobrunner.data.formats.read_context import BadRecord, ReadContext
 from jobrunner.data.formats.registry import describe_format, load_format, output_format
 from jobrunner.data.formats.textual.json_documents import DocumentLines
 from jobrunner.data.formats.values.batches import batch_of_rows

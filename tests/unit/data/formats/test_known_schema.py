@@ -20,7 +20,7 @@ from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.rows import encode_arrow_schema
 from jobrunner.data.columns.types import ColumnTypeError, wider_type
-from jobrunner.data.formats.inputs import rows_of
+from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.values.batches import batch_of_rows, batches_of
 from jobrunner.data.formats.values.row_buffer import RowBuffer

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from jobrunner.data.formats.inputs import RecordReader, open_file_range
+from jobrunner.data.formats.readers import open_file_range
+from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.filesystem import InputChanged, stat_info
 from jobrunner.support.errors import BadInput

@@ -13,16 +13,11 @@ import jobrunner as jr
 from jobrunner import Csv, JsonLines, Text
 from jobrunner.data.columns.arrow import NoPythonValue, python_values
 from jobrunner.data.formats.binary.whole_files import new_file
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    FileInputFormat,
-    ReadContext,
-    dicts_of,
-    ignore_record,
-    open_range,
-    read_whole,
-)
+from jobrunner.data.formats.dict_rows import dicts_of
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.limit import RecordBudget
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, ignore_record
+from jobrunner.data.formats.readers import open_range, read_whole
 from jobrunner.data.formats.textual.lines import LIST_BYTES
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.errors import BadInput

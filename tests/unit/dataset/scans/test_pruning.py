@@ -9,7 +9,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import col
-from jobrunner.data.formats.inputs import ScanWork
+from jobrunner.data.formats.read_context import ScanWork
 from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.support.settings.structs import InputSection
 from tests.support.formats.scans import POOLS, check_random_filters, job_rows, random_table, run_job, scan_of, table_of
