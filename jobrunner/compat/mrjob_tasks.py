@@ -35,7 +35,7 @@ from jobrunner.compat.lines import (
 )
 from jobrunner.compat.workspace import Workspace
 from jobrunner.data.storage.filesystem import open_input
-from jobrunner.engine.runtime.user_code import with_progress
+from jobrunner.engine.runtime.progress import with_progress
 from jobrunner.support.errors import NonRetryableError, SpecError
 
 Pair = tuple[Any, Any]

@@ -1,4 +1,4 @@
-"""Decodes the records of `collect`, which `operators.chain.ToPickles` has written as lines of Base64.
+"""Decodes the records of `collect`, which `operators.output.ToPickles` has written as lines of Base64.
 
 The pickles refer to the user's classes by numbers, which a header in each part of the output defines.
 """

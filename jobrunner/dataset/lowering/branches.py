@@ -16,9 +16,10 @@ from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.formats.values.items import Items
-from jobrunner.dataset.operators.chain import ChunksByFile, Fused, Head, Operator, ToCount, ToLines, ToOutput
+from jobrunner.dataset.operators.chain import ChunksByFile, Fused, Head, Operator
 from jobrunner.dataset.operators.fields import FieldStep
 from jobrunner.dataset.operators.materialized import EncodeRecords
+from jobrunner.dataset.operators.output import ToCount, ToLines, ToOutput
 from jobrunner.dataset.operators.records.columns import ChunksToOutput, CopyRecords, Projector
 from jobrunner.dataset.operators.records.known_types import ToKnownTypes
 from jobrunner.dataset.plan.graph import CallSite

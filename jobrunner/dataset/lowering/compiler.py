@@ -37,15 +37,7 @@ from jobrunner.dataset.lowering.on_records import Branches, RecordPlanner
 from jobrunner.dataset.lowering.rescans import find_rescans
 from jobrunner.dataset.lowering.shared_sources import with_shared_sources
 from jobrunner.dataset.lowering.spreading import calls_that_may_be_uneven, nodes_to_spread, useful_tasks
-from jobrunner.dataset.operators.chain import (
-    BatchesToCount,
-    BatchesToOutput,
-    Operator,
-    ToCount,
-    ToLines,
-    ToOutput,
-    ToPickles,
-)
+from jobrunner.dataset.operators.chain import Operator
 from jobrunner.dataset.operators.checks import (
     BatchFindings,
     BatchRowCounter,
@@ -54,6 +46,7 @@ from jobrunner.dataset.operators.checks import (
     RecordFindings,
 )
 from jobrunner.dataset.operators.materialized import EncodeBatches, EncodeRecords, StoreFields
+from jobrunner.dataset.operators.output import BatchesToCount, BatchesToOutput, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.operators.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates

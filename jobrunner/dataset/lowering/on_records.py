@@ -33,8 +33,9 @@ from jobrunner.dataset.expressions.tree import (
 from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.lowering.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.lowering.known_types import TypeKeeper
-from jobrunner.dataset.operators.chain import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords
+from jobrunner.dataset.operators.chain import Operator, RefuseRecords
 from jobrunner.dataset.operators.fields import FieldStep
+from jobrunner.dataset.operators.functions import Apply, Filter, FlatMap, Map, MapBatches
 from jobrunner.dataset.operators.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.operators.records.known_types import FilterMarkedRows
 from jobrunner.dataset.plan import nodes

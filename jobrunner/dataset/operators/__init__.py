@@ -1,6 +1,8 @@
 """The operators: what runs in the tasks of a dataset.
 
-    chain         Operator, and the fused chain of a stage; map, filter and the outputs
+    chain         Operator, and the fused chain of a stage
+    functions     map, filter and the other operators that call a user's function
+    output        the last operator of a final stage
     tables/       operators on Arrow batches, for rows with a schema
     records/      operators on Python values, for all other records
     keys, fields  comparing Python values; reading their fields

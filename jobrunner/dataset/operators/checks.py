@@ -14,7 +14,7 @@ from itertools import islice
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset.operators.chain import OnBatches, Operator
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.runtime.user_code import with_progress
+from jobrunner.engine.runtime.progress import with_progress
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.file_counts import ROWS_TO_WRITE

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from jobrunner.data.formats.record_reader import KnownPositions, RecordReader
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, task
-from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor
+from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor
 from jobrunner.support.ids import RecordPosition
 
 if TYPE_CHECKING:

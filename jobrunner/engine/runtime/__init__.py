@@ -5,7 +5,9 @@
     inputs           task input and the storage interface
     adapters         calls of map functions
     results          writes results to outputs or to block files
-    user_code        progress tracking and error reports
+    progress         reports progress between calls
+    cursor           the place of the current record in the input
+    user_code        error reports; `unawaited` and `memory_interrupt` raise two errors of their own
     record_errors    `on_error` and `retries` for the calls of a function. The masters retry whole tasks
     isolated_calls   calls in a child process, for `timeout` and after a crash; `temporary_files` cleans up after them
     result_buffer    the memory in which such a child returns its results

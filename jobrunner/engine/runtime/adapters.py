@@ -21,9 +21,10 @@ from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
+from jobrunner.engine.runtime.cursor import BatchPositions, RecordCursor
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
+from jobrunner.engine.runtime.progress import Steps, with_progress
 from jobrunner.engine.runtime.record_errors import ErrorGuard
-from jobrunner.engine.runtime.user_code import BatchPositions, RecordCursor, Steps, with_progress
 from jobrunner.engine.shipping.loading.input_paths import refuse_package_paths
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.engine.shuffle.timing import phased

@@ -28,8 +28,9 @@ from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import UserFunction
+from jobrunner.engine.runtime.cursor import RecordCursor
 from jobrunner.engine.runtime.record_errors import ErrorGuard, RecordCall
-from jobrunner.engine.runtime.user_code import RecordCursor, blame_record
+from jobrunner.engine.runtime.user_code import blame_record
 
 CONCURRENCY = 16  # The default number of calls in flight.
 

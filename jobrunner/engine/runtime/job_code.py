@@ -31,8 +31,9 @@ from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_work import process_environment, run_or_reuse
 from jobrunner.engine.runtime.map_task import run_map
+from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted
 from jobrunner.engine.runtime.reduce_task import run_reduce
-from jobrunner.engine.runtime.user_code import detecting_unawaited_coroutines, failing_if_interrupted
+from jobrunner.engine.runtime.unawaited import detecting_unawaited_coroutines
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn

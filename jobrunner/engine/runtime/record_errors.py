@@ -31,15 +31,8 @@ from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInf
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction
-from jobrunner.engine.runtime.user_code import (
-    CursorMark,
-    IsolatedError,
-    RecordCursor,
-    TracedBatch,
-    is_debugger_quit,
-    original_error,
-    summary,
-)
+from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor, TracedBatch
+from jobrunner.engine.runtime.user_code import IsolatedError, is_debugger_quit, original_error, summary
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError, NonRetryableError, TaskError
 from jobrunner.support.spec.error_policy import ErrorPolicy

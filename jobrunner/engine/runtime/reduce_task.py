@@ -24,16 +24,12 @@ from jobrunner.engine.functions.user_function import BadPair, function_name, pre
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.cursor import RecordCursor
 from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input, new_bad_records, new_task
 from jobrunner.engine.runtime.outputs import open_outputs
+from jobrunner.engine.runtime.progress import StepTimer
 from jobrunner.engine.runtime.results import write_results
-from jobrunner.engine.runtime.user_code import (
-    RecordCursor,
-    StepTimer,
-    UserCodeError,
-    name_function_in_errors,
-    raised_by_user,
-)
+from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors, raised_by_user
 from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun, join_small_runs
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator

@@ -27,7 +27,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, block_report, open_outputs
-from jobrunner.engine.runtime.user_code import StepTimer, with_progress
+from jobrunner.engine.runtime.progress import StepTimer, with_progress
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_partitions

@@ -12,47 +12,31 @@ Map output is stored on one worker's disk. It is lost with that worker, or delet
 While lost output is recomputed, readers keep what they have fetched and wait for the rest (see scheduling/lending.py).
 If the job has a checkpoint, they read lost output from there, and it is recomputed only if they report that copy as
 lost too.
-
-A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
-A loss is announced if the worker shut down gracefully. After two counted losses a task runs alone on its worker, and
-after `losses_max` losses it fails the job.
-
-A loss is excused (it does not count against the task) if it is part of a mass loss: within MASS_LOSS_MS, there were two
-independent losses of workers that were not running that task. A loss is independent unless the worker was running a
-suspect task, which is a task that has been interrupted `losses_max` times, even by excused losses. Without this
-exception, several tasks that crash their workers would look like a mass loss.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-
-from msgspec.structs import replace
 
 from jobrunner.master.apply import access
 from jobrunner.master.apply.containment import JobErrorBoundary
+from jobrunner.master.apply.worker_blame import (
+    EXCUSED_ATTEMPTS_MAX,
+    count_loss,
+    excuse_mass_loss,
+    fail_culprit,
+    has_suspect_task,
+)
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.master.state.jobs import JobRecord, WorkerLoss
+from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, DELETED, AssignedAttempt, StageRecord, TaskEvent, TaskState
+from jobrunner.master.state.tasks import DELETED, StageRecord, TaskEvent, TaskState
 from jobrunner.protocol.client import NO_TASK, EdgeKind, JobError, WorkRetention
-from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
+from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.worker import BlockOffer, LossKind, MapResult
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
-
-_WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
-# Once a task has had this many attempts, no worker loss is excused. Otherwise it could be retried forever: it may
-# itself cause a graceful shutdown (earlyoom sends SIGTERM when memory runs out), and in a cluster that constantly
-# loses workers, every loss looks like part of a mass loss.
-EXCUSED_ATTEMPTS_MAX = 100
-
-# Only this many of a lost worker's queued attempts are treated as possibly started.
-_QUEUED_ATTEMPTS_MAX = 512
-
-MASS_LOSS_MS = 10_000
-_INDEPENDENT_LOSSES_MIN = 2
 
 # --- changed output ---------------------------------------------------------------------------------------------------
 
@@ -123,16 +107,16 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     culprit = None
     if not is_announced and not state.sessions.is_draining(session):
         # Count before dropping the attempts, while the state still shows which of them ran and which were queued.
-        culprit = _count_loss(state, session, attempts)
+        culprit = count_loss(state, session, attempts)
     else:
-        excuse_mass_loss(state, (), is_independent=not _has_suspect_task(state, attempts))
+        excuse_mass_loss(state, (), is_independent=not has_suspect_task(state, attempts))
 
     for running in attempts:
         cause = f"worker {session.name} was lost: {reason}"
         state.drop_attempt(running, EndCause.LOST_WORKER, cause, worker_id=session.name)
     state.assigned.end_session(session.id)
     if culprit is not None:
-        _fail_culprit(state, culprit)
+        fail_culprit(state, culprit)
 
     for id, job in state.active.items():
         # The session has ended, so the other jobs would get no second chance.
@@ -163,122 +147,18 @@ def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[StageRecord, int]]:
     """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
-    # First cancel any copying of output from this worker (see `hand_over`). That marks the affected tasks as finished
+    # First cancel any copying of output from this worker (see handover.py). That marks the affected tasks as finished
     # again, so that the second loop, which sees only finished tasks, reruns them.
     for stage in job.stages.values():
         for partition in stage.recorded_at(session):
             if partition in stage.moving:
-                _cancel_move(state, job, stage, partition)
+                cancel_move(state, job, stage, partition)
     for stage in job.stages.values():
         if not stage.spec.final and job.output_needed(stage.spec.name):
             lost = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
-            _rerun(state, job, stage, lost)
+            rerun(state, job, stage, lost)
             if lost:
                 yield stage, len(lost)
-
-
-def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
-    """Count a worker loss against its tasks. Return the culprit if a task ran alone and is at its loss limit."""
-    queued_tokens = state.assigned.queued.get(session.id, ())
-    started = {
-        attempt.token: attempt for attempt in attempts if attempt.token not in queued_tokens or attempt.is_borrowing
-    }
-    borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]  # See scheduling/lending.py.
-    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:
-        # The attempt borrowed every slot, so it ran alone.
-        started = {borrowers[0].token: borrowers[0]}
-
-    is_independent = not _has_suspect_task(state, started.values())
-    worker = f"worker {session.name} on {session.host.hostname}"
-    loss = WorkerLoss(directory=session.directory, worker=worker, at_ms=state.at_ms, is_independent=is_independent)
-    queued = [attempt for attempt in attempts if attempt.token not in started]
-    for assigned in (*started.values(), *queued[:_QUEUED_ATTEMPTS_MAX]):
-        task = assigned.attempt
-        job = state.jobs[task.job]
-        # The loss is not counted against a queued attempt, although it may have started without a report. Its empty
-        # list of losses stops the stage from queuing attempts at workers, so that the next loss can be attributed.
-        losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
-        if assigned.token in started:
-            _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
-    excuse_mass_loss(state, started.values(), is_independent=is_independent)
-
-    candidates = [attempt for attempt in started.values() if attempt.kind not in COMMIT_KINDS] or list(started.values())
-    if len(candidates) != 1:
-        return None
-    task = candidates[0].attempt
-    job, stage = state.records_of(task)
-    if len(job.losses_of(stage, task.partition)) >= job.submit.rules.losses_max:
-        return task
-    return None
-
-
-def _has_suspect_task(state: MasterState, attempts: Iterable[AssignedAttempt]) -> bool:
-    for running in attempts:
-        job = state.jobs[running.attempt.job]
-        losses = job.losses.get(running.attempt.stage, {}).get(running.attempt.partition, ())
-        if len(losses) >= job.submit.rules.losses_max:
-            return True
-    return False
-
-
-def _add_loss(losses: list[WorkerLoss], loss: WorkerLoss, *, losses_max: int) -> None:
-    """Append a loss. Keep the first `losses_max` losses, and up to `losses_max` of the latest unexcused losses."""
-    later = [recorded for recorded in losses[losses_max:] if not recorded.is_excused]
-    later.append(loss)
-    losses[losses_max:] = later[-losses_max:]
-
-
-def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt], *, is_independent: bool) -> None:
-    """After the loss of a worker, excuse the recent losses that have turned out to be part of a mass loss.
-
-    The first losses of a mass loss look isolated, so their tasks are checked again after each independent loss.
-    """
-    if is_independent:
-        state.event_log.add_independent_loss(state.at_ms)
-    since_ms = state.at_ms - MASS_LOSS_MS
-    independent_count = sum(at_ms >= since_ms for at_ms in state.event_log.independent_losses_ms)
-    if independent_count < _INDEPENDENT_LOSSES_MIN:
-        return
-
-    for job in state.active.values():
-        # This many losses excuse any task, because no task ran on more than `losses_max` of the lost workers.
-        sufficient_count = job.submit.rules.losses_max + _INDEPENDENT_LOSSES_MIN
-        if is_independent and independent_count <= sufficient_count:
-            tasks = [(name, partition) for name, stage_losses in job.losses.items() for partition in stage_losses]
-        else:
-            # Earlier tasks are already excused, and a full scan for each lost worker would take too long.
-            job_attempts = (running.attempt for running in interrupted if running.attempt.job == job.submit.job)
-            tasks = [(attempt.stage, attempt.partition) for attempt in job_attempts]
-
-        for name, partition in tasks:
-            stage = job.stage(name)
-            assert stage is not None
-            if stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
-                _excuse(job.losses[name][partition], independent_count=independent_count, since_ms=since_ms)
-
-
-def _excuse(losses: list[WorkerLoss], *, independent_count: int, since_ms: int) -> None:
-    """Excuse a task's recent losses, if enough of the recent independent losses did not involve the task."""
-    recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
-    involving_task = sum(losses[position].is_independent for position in recent)
-    if independent_count - involving_task >= _INDEPENDENT_LOSSES_MIN:
-        for position in recent:
-            losses[position] = replace(losses[position], is_excused=True)
-
-
-def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:
-    job, stage = state.records_of(attempt)
-    losses = job.losses_of(stage, attempt.partition)
-    workers = ", ".join(list(dict.fromkeys(loss.worker for loss in losses))[:_WORKERS_NAMED_MAX])
-    message = (
-        f"task {attempt.stage}/{attempt.partition} was running each time a worker was lost ({len(losses)} times: "
-        f"{workers}), the last time alone; it may use up its host's memory: lower worker.memory_bytes so that only the "
-        "task fails, or raise attempt.losses_max"
-    )
-    if stage.spec.kind == TaskKind.RETRACT:
-        access.fail_with_unknown_outcome(state, job, message)
-    else:
-        state.give_up_task(job, stage, JobError(EndCause.LOST_WORKER, message, str(attempt.task), str(attempt)))
 
 
 def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
@@ -305,7 +185,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         if kind == LossKind.UNREACHABLE:
             continue
 
-        _rerun(state, job, stage, [attempt.partition])
+        rerun(state, job, stage, [attempt.partition])
         cause = f"{reader.stage}/{reader.partition} found it {kind}"
         job.add_attempt_event(attempt, state.at_ms, "output lost", cause=cause)
         if _fail_if_lost_too_often(state, job, stage, attempt, kind):
@@ -361,52 +241,7 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
             job.add_event(state.at_ms, "worker unreachable", cause=cause, worker=worker)
 
 
-def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, StageRecord, list[int]]]:
-    """Yield the needed outputs that a draining worker can hand over. Checkpointed outputs need no handover."""
-    for job in state.active.values():
-        is_kept_on_workers = job.submit.keeps is WorkRetention.WORKERS
-        if not is_kept_on_workers or job.phase != JobPhase.RUNNING or not _can_move(state, job):
-            continue
-        for stage in job.stages.values():
-            if needed := job.needed_outputs(stage.spec.name, stage.outputs_at(session)):
-                yield job, stage, needed
-
-
-def _can_move(state: MasterState, job: JobRecord) -> bool:
-    """Return whether a worker that is not draining may run all of the job's tasks, and so can copy their output."""
-    excluded = {*job.exclusions.denied, *job.exclusions.cut_off, *job.exclusions.unreachable}
-    sessions = state.sessions
-    return any(worker.id not in excluded and not sessions.is_draining(worker) for worker in sessions.live.values())
-
-
-def hand_over(state: MasterState, session: SessionId) -> None:
-    """Reopen the tasks whose output is on a draining worker. They become "moving": their next attempts copy it."""
-    for job, stage, partitions in movable_outputs(state, session):
-        # Unlike `_rerun`, do not recompute the tasks' inputs, which copying does not need. The draining worker remains
-        # the owner until the copy is accepted. Otherwise it would appear drained and could exit with the only copy.
-        _reopen(state, job, stage, partitions, event="output moving")
-        stage.moving.update(dict.fromkeys(partitions))
-        cause = f"{len(partitions)} outputs of {stage.spec.name} are copied to other workers"
-        job.add_event(state.at_ms, "worker draining", cause=cause, worker=state.describe_worker(session))
-
-
-def earlier_attempt(state: MasterState, stage: StageRecord, partition: int) -> EarlierAttempt | None:
-    """Return the attempt whose output a moving task copies, or None for any other task."""
-    if partition not in stage.moving:
-        return None
-    address = state.address_of(SessionId(stage.owner[partition]))
-    return EarlierAttempt(Token(stage.done_token[partition]), address)
-
-
-def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
-    """Recompute the output of a moving task, if it is still needed."""
-    # Recomputing needs the task's input, which copying did not, and that input may have been lost. Although the task is
-    # already open, pass it through `_rerun`, which also reopens the upstream tasks.
-    _cancel_move(state, job, stage, partition)
-    _rerun(state, job, stage, job.needed_outputs(stage.spec.name, [partition]))
-
-
-def _cancel_move(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
+def cancel_move(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     for running in stage.attempts_of(partition):
         state.drop_attempt(running, EndCause.LOST_INPUT, "the output that it was to copy is lost")
     job.finish_task(stage, partition, keeps_output=True)
@@ -431,9 +266,9 @@ def _fail_if_lost_too_often(
     return True
 
 
-def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int]) -> None:
+def rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int]) -> None:
     if partitions:
-        _reopen(state, job, stage, partitions, event="output lost")
+        reopen(state, job, stage, partitions, event="output lost")
         rerun_inputs(state, job, stage, partitions)
         # If a deletion counted as a loss, disk_space.py could delete and recompute the same output forever.
         if state.level >= 2 and stage.owner[partitions[0]] != DELETED:
@@ -446,10 +281,10 @@ def rerun_deleted(state: MasterState, job: JobRecord) -> None:
         return
     for name, stage in job.stages.items():
         if DELETED in stage.outputs:
-            _rerun(state, job, stage, job.needed_outputs(name, stage.outputs_at(DELETED)))
+            rerun(state, job, stage, job.needed_outputs(name, stage.outputs_at(DELETED)))
 
 
-def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, event: str) -> None:
+def reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, event: str) -> None:
     for partition in partitions:
         stage.transition(partition, TaskEvent.OUTPUT_LOST)
         stage.record_change(partition)
@@ -472,7 +307,7 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partiti
         if lost:
             # Every master must reopen the tasks in the same order.
             reopened = sorted(lost)
-            _reopen(state, job, source, reopened, event="output lost")
+            reopen(state, job, source, reopened, event="output lost")
             pending += [(edge, reopened) for edge in reversed(source.spec.edges)]
 
 

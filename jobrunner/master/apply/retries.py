@@ -2,10 +2,10 @@
 
 A failed attempt reopens its task, and scheduling/placement_rule.py says where it runs next. Only failures that the task
 itself caused are counted, and the job fails when a task reaches `failures_max`. For the attempts of a lost
-worker, see `lost_output.py`.
+worker, see `worker_blame.py`.
 """
 
-from jobrunner.master.apply import access, disk_space, lost_output
+from jobrunner.master.apply import access, disk_space, handover, lost_output
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory
@@ -70,7 +70,7 @@ def fail_attempt(
         return Verdict.ACCEPTED
     if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:
         # A copy from a draining worker failed.
-        lost_output.copy_failed(state, job, stage, partition)
+        handover.copy_failed(state, job, stage, partition)
     if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
         stage.isolated[partition] = _next_isolation(stage.isolated.get(partition, IsolationLevel.NONE), failure)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobrunner.master.apply import access, accounting, disk_space, lost_output, transitions
+from jobrunner.master.apply import access, accounting, disk_space, handover, lost_output, transitions
 from jobrunner.master.apply.containment import JobErrorBoundary
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.locks.sessions import WorkerSession
@@ -139,7 +139,7 @@ def _hand_over(state: MasterState, command: commands.HandOver) -> Result:
     session = state.sessions.live.get(command.session)
     # The worker may have been lost, or its drain cancelled, since the leader proposed this command.
     if session is not None and state.sessions.is_draining(session):
-        lost_output.hand_over(state, session.id)
+        handover.hand_over(state, session.id)
     return None
 
 

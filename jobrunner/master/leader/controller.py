@@ -11,7 +11,8 @@ from itertools import chain, islice
 import msgspec
 
 from jobrunner.master.apply.disk_space import spare_outputs
-from jobrunner.master.apply.lost_output import holders_of, movable_outputs
+from jobrunner.master.apply.handover import movable_outputs
+from jobrunner.master.apply.lost_output import holders_of
 from jobrunner.master.leader.access_watch import AccessMonitor
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.rate_limits import RateLimits

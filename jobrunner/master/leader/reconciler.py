@@ -17,7 +17,7 @@ from typing import TypeVar
 import msgspec
 
 from jobrunner.master.apply.access import paths_to_check
-from jobrunner.master.apply.lost_output import earlier_attempt
+from jobrunner.master.apply.handover import earlier_attempt
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt

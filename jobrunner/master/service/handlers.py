@@ -20,11 +20,11 @@ from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
 from jobrunner.master.state import commands
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.views import history, tasks, winners, worker_status
 from jobrunner.master.views import jobs as views
-from jobrunner.master.views import tasks
 from jobrunner.master.views.avoidance import with_avoided_workers
+from jobrunner.master.views.changes import ChangeLog
 from jobrunner.master.views.demand import slot_demand, with_shortage
-from jobrunner.master.views.jobs import ChangeLog
 from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol import client as client_protocol
@@ -96,14 +96,14 @@ class RequestDispatcher:
         # The requests that only read the state. Each has the field `stale`.
         self._reads: dict[type, Callable[[MasterState, Any], msgspec.Struct]] = {
             worker_protocol.GetMapOutputs: self._map_outputs_cache.part,
-            worker_protocol.GetWinners: lambda state, message: views.winners(state, message.job, message.offset),
+            worker_protocol.GetWinners: lambda state, message: winners.winners(state, message.job, message.offset),
             client_protocol.GetJob: lambda state, message: self._status(message.job),
             client_protocol.ListJobs: self._list_jobs,
             client_protocol.FindJobs: lambda state, message: views.find_jobs(state, message.prefix),
             client_protocol.GetAttempts: partial(tasks.attempt_list, bytes_max=PAGE_BYTES),
-            client_protocol.GetHistory: views.job_history,
+            client_protocol.GetHistory: history.job_history,
             client_protocol.GetColumns: tasks.task_columns,
-            client_protocol.GetClusterEvents: views.cluster_events,
+            client_protocol.GetClusterEvents: history.cluster_events,
         }
 
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
@@ -200,7 +200,7 @@ class RequestDispatcher:
         if not sessions.is_draining(sessions.live[message.session]):
             await self._master.propose(commands.DrainWorkers([message.session], True, STOPPING))
             self._master.wake()
-        return views.stopping(self._master.state, message.session)
+        return worker_status.stopping(self._master.state, message.session)
 
     async def _leave(self, message: worker_protocol.LeaveCluster) -> Ack:
         await self._master.propose(commands.LeaveSession(message.session, "it was shut down"))
@@ -285,7 +285,7 @@ class RequestDispatcher:
                 commands.DrainWorkers([session.id for session in sessions], message.on, message.reason)
             )
             self._master.wake()
-        return views.draining(state, [session.id for session in sessions])
+        return worker_status.draining(state, [session.id for session in sessions])
 
     async def _forget_worker(self, message: ForgetWorker) -> Ack:
         await self._master.barrier()
@@ -361,7 +361,7 @@ class RequestDispatcher:
         if message.queue not in queues:
             raise RequestRefused(f"there is no queue {message.queue!r}; the queues are {', '.join(queues)}")
         for spec in message.stages:
-            if text := views.explain_unsatisfiable(state, spec.resources):
+            if text := worker_status.explain_unsatisfiable(state, spec.resources):
                 raise RequestRefused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise RequestRefused(f"{len(state.active)} jobs are already running, which reaches limits.jobs_running_max")

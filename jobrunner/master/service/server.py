@@ -59,7 +59,7 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
-from jobrunner.master.views import jobs as views
+from jobrunner.master.views import worker_status
 from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.host import same_pid_space
@@ -760,7 +760,7 @@ class MasterServer:
         if self._controller is not None:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
-        workers, next = views.worker_page(self.state, self.suspects(), avoided, loads, after=after)
+        workers, next = worker_status.worker_page(self.state, self.suspects(), avoided, loads, after=after)
 
         leader_id = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))

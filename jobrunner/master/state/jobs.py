@@ -203,7 +203,7 @@ class WorkerLoss(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     directory: str
     worker: str  # Display name.
     at_ms: int
-    is_independent: bool  # None of its tasks was suspected of crashing workers. See apply/lost_output.py.
+    is_independent: bool  # None of its tasks was suspected of crashing workers. See apply/worker_blame.py.
     is_excused: bool = False  # Several workers were lost together, so this loss does not count against the task.
 
 

@@ -40,7 +40,7 @@ _CAUSE_CHARS_MAX = 500
 class EventLog(msgspec.Struct, forbid_unknown_fields=True):
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    # The times of worker losses that no task is suspected of causing. See apply/lost_output.py.
+    # The times of worker losses that no task is suspected of causing. See apply/worker_blame.py.
     independent_losses_ms: list[int] = msgspec.field(default_factory=list)
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:

@@ -1,5 +1,6 @@
 """Read-only queries on the replicated state, for `status`, REST and workers.
 
-`jobs` covers jobs, workers and what has changed since a client last asked, `tasks` individual tasks, and `wait_reasons`
-why a job is waiting. `timeline` collects the attempt timings on which performance advice is based.
+`jobs`, `tasks` and `worker_status` describe each of these, `history` their events, and `wait_reasons` why a job waits.
+`winners` serves the commit, and `changes` the clients that poll. `pages` divides large responses.
+`timeline` collects the attempt timings on which performance advice is based.
 """

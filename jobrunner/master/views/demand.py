@@ -10,8 +10,8 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, count_requests
-from jobrunner.master.views.jobs import outputs_needed
 from jobrunner.master.views.wait_reasons import WaitReason, with_wait_reason
+from jobrunner.master.views.worker_status import outputs_needed
 from jobrunner.protocol.client import JobState, WorkRetention
 from jobrunner.protocol.cluster import Shortage, SlotDemand, SlotKind, WorkerUsage
 from jobrunner.protocol.status import JobStatus

@@ -31,13 +31,8 @@ from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.resume.retention import room_on_filled_disk
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
-from jobrunner.engine.runtime.user_code import (
-    IsolatedError,
-    describe_failure,
-    failing_if_interrupted,
-    interrupt_for_memory,
-    original_error,
-)
+from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted, interrupt_for_memory
+from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch

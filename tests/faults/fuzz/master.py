@@ -17,7 +17,7 @@ from jobrunner.master.service.server import MasterServer, trigger_failpoints
 from jobrunner.master.state.commands import AnyCommand, CommandEntry, decode_entry, encode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views import jobs
+from jobrunner.master.views import worker_status
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, Channel
@@ -149,7 +149,7 @@ class FuzzedMaster:
 
     async def cluster_info(self, after: int | None) -> ClusterInfo:
         avoided = self.controller.health.reasons(self.seconds)
-        workers, _ = jobs.worker_page(self.state, set(), avoided, self.controller.loads, after=after)
+        workers, _ = worker_status.worker_page(self.state, set(), avoided, self.controller.loads, after=after)
         return ClusterInfo(
             "c",
             0,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.master.apply.lost_output import EXCUSED_ATTEMPTS_MAX, MASS_LOSS_MS
+from jobrunner.master.apply.worker_blame import EXCUSED_ATTEMPTS_MAX, MASS_LOSS_MS
 from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, DropAttempts, LeaveSession
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord

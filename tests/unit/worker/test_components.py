@@ -22,7 +22,7 @@ from jobrunner.engine.functions.context import COUNTERS_MAX, OutsideTask, Task, 
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.user_function import prepare_function
 from jobrunner.engine.planner.plan import blob_hash
-from jobrunner.engine.runtime import ipc, user_code
+from jobrunner.engine.runtime import ipc, progress, user_code
 from jobrunner.engine.runtime import ipc as wire
 from jobrunner.engine.shuffle.map_side.buffer import take_chunk
 from jobrunner.protocol.values import EndCause, LogChunk
@@ -232,15 +232,15 @@ def test_progress_is_rate_limited() -> None:
 
 def test_progress_meter_forwards_every_item() -> None:
     reports: list[int] = []
-    watch = partial(user_code.with_progress, progress=lambda: reports.append(1))
+    watch = partial(progress.with_progress, progress=lambda: reports.append(1))
     assert list(watch(range(10_000))) == list(range(10_000)) and reports
     assert list(watch("abc")) == ["a", "b", "c"] and list(watch(())) == []
 
 
 def test_each_slow_item_reports_progress() -> None:
     """Otherwise a batch of slow records would be mistaken for a hang."""
-    assert user_code.next_step(4, 0.0001) == 8 and user_code.next_step(4096, 0.0) == 4096
-    assert user_code.next_step(64, 0.01) == 64 and user_code.next_step(4096, 1.0) == 1
+    assert progress.next_step(4, 0.0001) == 8 and progress.next_step(4096, 0.0) == 4096
+    assert progress.next_step(64, 0.01) == 64 and progress.next_step(4096, 1.0) == 1
 
 
 class Stateful:

@@ -33,7 +33,8 @@ from jobrunner.dataset.operators.tables.batches import columns_of
 from jobrunner.dataset.operators.tables.packing import are_field_names, packed, pickled, unpacked
 from jobrunner.dataset.plan.graph import Projection
 from jobrunner.engine.functions.context import SplitInfo, UnknownSplit, task
-from jobrunner.engine.runtime.user_code import CursorMark, Steps
+from jobrunner.engine.runtime.cursor import CursorMark
+from jobrunner.engine.runtime.progress import Steps
 
 _Error = TypeVar("_Error", bound=BaseException)
 

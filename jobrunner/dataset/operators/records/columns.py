@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import arrow, np, object_reuse, pa
 from jobrunner.dataset.expressions.tree import Expression, columns_in, field_path
-from jobrunner.dataset.operators.chain import Operator, ToOutput, row_or_pair
+from jobrunner.dataset.operators.chain import Operator
 from jobrunner.dataset.operators.fields import FieldReader, blame
+from jobrunner.dataset.operators.output import ToOutput, row_or_pair
 from jobrunner.dataset.operators.records.copies import copied_lists
 from jobrunner.dataset.operators.records.float_marks import marked_items
 from jobrunner.dataset.plan.graph import Projection
-from jobrunner.engine.runtime.user_code import Steps
+from jobrunner.engine.runtime.progress import Steps
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import NonRetryableError
 

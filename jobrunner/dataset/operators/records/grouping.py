@@ -9,17 +9,9 @@ from types import GeneratorType
 from typing import Any
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.dataset.operators.chain import (
-    Apply,
-    Group,
-    Operator,
-    Pair,
-    is_frame,
-    positions,
-    records_of,
-    rows_in_frame,
-)
+from jobrunner.dataset.operators.chain import Group, Operator, Pair, positions
 from jobrunner.dataset.operators.fields import blame
+from jobrunner.dataset.operators.functions import Apply, is_frame, records_of, rows_in_frame
 from jobrunner.dataset.operators.keys import sort_encoder, with_original_zones
 from jobrunner.dataset.operators.records.key_families import check_families, families_in, family_bits
 from jobrunner.dataset.operators.records.key_reader import KeyReader, keyed_records
@@ -27,7 +19,7 @@ from jobrunner.dataset.plan.graph import Key
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.engine.functions.timing import timed_as_input
-from jobrunner.engine.runtime.user_code import Steps
+from jobrunner.engine.runtime.progress import Steps
 from jobrunner.support.errors import NonRetryableError
 
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.

@@ -26,7 +26,7 @@ from jobrunner.dataset.operators.records.key_reader import KeyReader
 from jobrunner.dataset.operators.tables.keys import encoded_keys, joined_bytes
 from jobrunner.dataset.plan.graph import Directions, Key
 from jobrunner.engine.functions.keys import encode_key, encode_keys
-from jobrunner.engine.runtime.user_code import Steps
+from jobrunner.engine.runtime.progress import Steps
 
 
 class TupleKeys(Sequence[tuple[object, ...]]):

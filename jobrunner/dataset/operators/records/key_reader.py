@@ -12,7 +12,7 @@ from jobrunner.dataset.operators.keys import CANONICAL_TYPES, canonical
 from jobrunner.dataset.operators.records.float_marks import on_unmarked_records
 from jobrunner.dataset.plan.graph import Key
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
-from jobrunner.engine.runtime.user_code import Steps
+from jobrunner.engine.runtime.progress import Steps
 from jobrunner.support.errors import NonRetryableError
 
 

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
-from jobrunner.dataset.operators.chain import Filter, Operator, ToTypedRows
+from jobrunner.dataset.operators.chain import Operator, ToTypedRows
 from jobrunner.dataset.operators.fields import blame
+from jobrunner.dataset.operators.functions import Filter
 from jobrunner.dataset.operators.records.copies import copied_lists
 from jobrunner.dataset.operators.records.float_marks import (
     FieldPath,

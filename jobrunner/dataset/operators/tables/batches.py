@@ -33,7 +33,7 @@ from jobrunner.dataset.operators.origins import (
 )
 from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, in_common_type
 from jobrunner.engine.functions.context import StoredBatches, task
-from jobrunner.engine.runtime.user_code import CursorMark
+from jobrunner.engine.runtime.cursor import CursorMark
 from jobrunner.support.system.imports import pc
 
 Columns = dict[str, pa.Array]

@@ -29,7 +29,6 @@ from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.operators.chain import (
-    Filter,
     OnBatches,
     Operator,
     dict_rows,
@@ -39,6 +38,7 @@ from jobrunner.dataset.operators.chain import (
     tracked_records,
 )
 from jobrunner.dataset.operators.fields import FieldReader, blame
+from jobrunner.dataset.operators.functions import Filter
 from jobrunner.dataset.operators.keys import as_shuffle_key, sort_encoder
 from jobrunner.dataset.operators.origins import blame_batch_row, derived, task_cursor
 from jobrunner.dataset.operators.records.columns import Projector

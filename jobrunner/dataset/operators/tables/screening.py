@@ -27,7 +27,7 @@ from jobrunner.dataset.operators.records.copies import copied_lists
 from jobrunner.dataset.operators.tables.batches import columns_of
 from jobrunner.dataset.operators.tables.columns import shown_row
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
-from jobrunner.engine.runtime.user_code import CursorMark
+from jobrunner.engine.runtime.cursor import CursorMark
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 

@@ -42,7 +42,7 @@ from jobrunner.dataset.operators.tables.keys import SortKey, group_starts, row_c
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.total_order import BOUND_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
-from jobrunner.engine.runtime.user_code import Steps
+from jobrunner.engine.runtime.progress import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.support.system.imports import pc
 

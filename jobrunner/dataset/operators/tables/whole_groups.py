@@ -11,8 +11,9 @@ from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.values.batches import BatchConversionError, batch_of_rows, batches_of
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.frames import batches_in, to_batch_format
-from jobrunner.dataset.operators.chain import Group, is_frame
+from jobrunner.dataset.operators.chain import Group
 from jobrunner.dataset.operators.fields import blame
+from jobrunner.dataset.operators.functions import is_frame
 from jobrunner.dataset.operators.keys import with_original_zones
 from jobrunner.dataset.operators.records.copies import BATCH_RECORDS, copied_lists
 from jobrunner.dataset.operators.records.grouping import MapGroups, is_table

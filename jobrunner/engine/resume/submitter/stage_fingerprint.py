@@ -28,6 +28,7 @@ from jobrunner.engine.functions.pickling import field_names_of
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.resume.records import digest
+from jobrunner.engine.resume.submitter import first_format
 from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_digest, package_digest
 from jobrunner.engine.resume.submitter.named_files import may_read_unaudited, named_files
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, Bundle
@@ -479,6 +480,8 @@ class _StageGlobals(CapturedGlobals):
             return "class", self._label(value)
         if isinstance(value, type) and self._is_ours(value):
             return "our class", value.__qualname__
+        if isinstance(value, type) and _package_of(value) == "jobrunner":
+            return "class", first_format.first_path(value)
 
         # Limits affect only timing, and are often lowered after a failure.
         if type(value) is CallLimits:

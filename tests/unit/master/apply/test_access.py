@@ -21,7 +21,8 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import job_status, worker_page
+from jobrunner.master.views.jobs import job_status
+from jobrunner.master.views.worker_status import worker_page
 from jobrunner.protocol.client import HostRules, JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.status import JobStatus

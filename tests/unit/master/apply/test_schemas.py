@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import winners
+from jobrunner.master.views.winners import winners
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import OutputResult, Start, Verdict

@@ -7,8 +7,9 @@ import pytest
 
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Kill, LoseOutput, Offer, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import find_jobs, job_list, job_status, winners
+from jobrunner.master.views.jobs import find_jobs, job_list, job_status
 from jobrunner.master.views.tasks import attempt_list
+from jobrunner.master.views.winners import winners
 from jobrunner.protocol.client import GetAttempts, JobState, ListJobs, StageSpec, SubmitJob
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.values import EndCause, TaskKind

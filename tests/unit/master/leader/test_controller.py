@@ -12,7 +12,8 @@ from jobrunner.master.scheduling.placement_rule import FailureTracker
 from jobrunner.master.scheduling.scheduler import STARTING_JOBS_MAX
 from jobrunner.master.state.commands import EndSession, PutChunk
 from jobrunner.master.state.tasks import StageRecord, TaskState
-from jobrunner.master.views.jobs import job_status, worker_page
+from jobrunner.master.views.jobs import job_status
+from jobrunner.master.views.worker_status import worker_page
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.values import EndCause, TaskKind

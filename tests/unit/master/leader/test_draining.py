@@ -9,7 +9,7 @@ from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_par
 from jobrunner.master.locks.sessions import STOPPING
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import draining, stopping, worker_page
+from jobrunner.master.views.worker_status import draining, stopping, worker_page
 from jobrunner.protocol.client import JobState, StageSpec, WorkRetention
 from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.values import EndCause

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from jobrunner.master.state.resources import slots_for
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import explain_unsatisfiable
 from jobrunner.master.views.wait_reasons import wait_reason
+from jobrunner.master.views.worker_status import explain_unsatisfiable
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start

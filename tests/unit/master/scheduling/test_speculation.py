@@ -7,7 +7,8 @@ from jobrunner.master.scheduling.speculation import FINISHED_TASKS_MIN
 from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import job_status, worker_page
+from jobrunner.master.views.jobs import job_status
+from jobrunner.master.views.worker_status import worker_page
 from jobrunner.protocol.values import Capacity, EndCause, PartitionWeight, ResourceRequest, Weights
 from jobrunner.protocol.worker import AttemptFailure, HeldAttempt, MapResult, OutputResult, ReserveCalls, Start, Verdict
 from jobrunner.support.ids import SessionId

@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobrunner.master.views.jobs import ChangeLog
+from jobrunner.master.views.changes import ChangeLog
 from tests.support.masters.fake_cluster import JOB, FakeCluster, finish_maps, start_job
 
 

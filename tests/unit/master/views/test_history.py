@@ -5,7 +5,7 @@ import pytest
 from jobrunner.cli.output.formatting import attempt_history, history_text
 from jobrunner.master.state.commands import EndSession, Kill
 from jobrunner.master.state.jobs import JobEventLog
-from jobrunner.master.views.jobs import cluster_events, job_history
+from jobrunner.master.views.history import cluster_events, job_history
 from jobrunner.protocol.client import GetClusterEvents, GetHistory, HistoryEvent
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause

@@ -10,13 +10,13 @@ from typing import Any, SupportsIndex, cast
 import msgspec
 import pytest
 
-from jobrunner.master.apply.lost_output import hand_over
+from jobrunner.master.apply.handover import hand_over
 from jobrunner.master.config import consensus_info
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, RequestDispatcher
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.views import jobs
+from jobrunner.master.views import worker_status
 from jobrunner.master.views.tasks import SCANNED_MAX, attempt_list, task_columns
 from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import (
@@ -158,7 +158,7 @@ def test_cluster_status_does_not_scan_all_tasks(state: MasterState) -> None:
     for session in state.sessions.live.values():
         state.sessions.drain(session, on=True, reason="")
     Touches.count = 0
-    infos = jobs.worker_page(state, set())[0]
+    infos = worker_status.worker_page(state, set())[0]
     assert Touches.count <= TOUCHED_MAX
     assert sum(info.needed for info in infos) == TASKS
     for session in state.sessions.live.values():
@@ -172,7 +172,7 @@ def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
     sizes = []
 
     async def call(request: GetCluster) -> ClusterInfo:
-        workers, next = jobs.worker_page(state, after=request.after, bytes_max=16_384)
+        workers, next = worker_status.worker_page(state, after=request.after, bytes_max=16_384)
         sizes.append(len(msgspec.msgpack.encode(workers)))
         return ClusterInfo("c", 0, 1, [], workers, {}, consensus_info(ClusterSection(), voters=1), next)
 
@@ -180,7 +180,7 @@ def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
     assert [worker.id for worker in whole.workers] == list(range(700)) and whole.next is None
     assert whole.workers[0].state == "lost"
     assert len(sizes) > 1 and max(sizes) <= 16_384
-    assert len(jobs.worker_page(state)[0]) == jobs.WORKERS_MAX
+    assert len(worker_status.worker_page(state)[0]) == worker_status.WORKERS_MAX
 
 
 def test_draining_worker_counts_only_its_own_outputs() -> None:
@@ -193,7 +193,7 @@ def test_draining_worker_counts_only_its_own_outputs() -> None:
         hand_over(state, session)
     assert job.stages[MAPS].open_count == TASKS // 10
     Touches.count = 0
-    assert jobs.outputs_needed(state, sessions[0]) == TASKS // 400
+    assert worker_status.outputs_needed(state, sessions[0]) == TASKS // 400
     assert Touches.count <= 5 * TASKS // 400
 
 

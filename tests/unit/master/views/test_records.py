@@ -10,8 +10,10 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, RegisterSession
 from jobrunner.master.state.model import EVENTS_KEPT_MAX, EventLog
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import cluster_events, job_status, time_left, worker_page
+from jobrunner.master.views.history import cluster_events
+from jobrunner.master.views.jobs import job_status, time_left
 from jobrunner.master.views.tasks import attempt_list, task_columns
+from jobrunner.master.views.worker_status import worker_page
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, OutputTotals
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.status import Quartiles

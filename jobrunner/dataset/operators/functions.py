@@ -1,0 +1,337 @@
+"""The operators that call a user's function.
+
+They are generators rather than `map` and `filter`, which would mistake a StopIteration for the end of the input.
+"""
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain, starmap
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import msgspec
+
+from jobrunner.data.columns.fields import as_row
+from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches, value_types
+from jobrunner.data.formats.record_reader import RecordReader
+from jobrunner.dataset.expressions.arguments import BatchFormat
+from jobrunner.dataset.operators.chain import Application, ToTypedRows, slices_of
+from jobrunner.dataset.operators.fields import blame
+from jobrunner.dataset.operators.origins import task_cursor, with_joined_origins
+from jobrunner.dataset.operators.records.copies import BATCH_RECORDS, copied_lists
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.user_function import (
+    AWAIT_HINT,
+    TimedCalls,
+    UserFunction,
+    items_of,
+    prepare_callable,
+    prepare_with_isolation,
+    with_limits,
+)
+from jobrunner.engine.runtime.cursor import CursorMark, TracedBatch
+from jobrunner.engine.runtime.progress import with_progress
+from jobrunner.support.errors import NonRetryableError
+
+if TYPE_CHECKING:
+    from jobrunner.engine.runtime.record_errors import ErrorGuard
+
+
+FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/resume/submitter/first_format.py.
+
+_ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
+
+
+def records_of(result: object, method: str) -> Iterable[object]:
+    """Return the records in a user function's result, as `flat_map` interprets it. Raises NonRetryableError."""
+    if result is None:
+        return ()
+    if isinstance(result, list | tuple):
+        return result
+    if is_frame(result):
+        return rows_in_frame(result, method)
+    _refuse_unawaited(result, method)
+    is_single = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
+    if is_single or not isinstance(result, Iterable) or hasattr(result, "columns"):
+        raise NonRetryableError(
+            f"{method}: the function returned {result!r:.200} of type {type(result).__name__}, expected records: "
+            "yield them, or return a list"
+        )
+    return items_of(result)
+
+
+def _refuse_unawaited(result: object, method: str) -> None:
+    """Raise NonRetryableError if a function has returned a coroutine or an async generator, which nothing awaits."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise NonRetryableError(f"{method}: the function returned a coroutine: {AWAIT_HINT}")
+    if isinstance(result, AsyncGeneratorType):
+        raise NonRetryableError(f"{method}: the function returned an async generator: {AWAIT_HINT}")
+
+
+def is_frame(result: object) -> bool:
+    """Return True for a table or a data frame of any library, but not for a single column."""
+    return hasattr(result, "__arrow_c_stream__") and (hasattr(result, "columns") or hasattr(result, "schema"))
+
+
+def rows_in_frame(frame: object, method: str) -> Iterator[object]:
+    """Yield the rows of anything that the function of `map_batches` may return. Raises NonRetryableError."""
+    from jobrunner.dataset.expressions.frames import batches_in
+
+    return ToTypedRows().run(batches_in(frame, None, method=method))
+
+
+class Apply(Application, frozen=True):
+    """An operator that calls a function, a callable object or a class of the user. It may be async."""
+
+    method: ClassVar[str]  # The name of the Dataset method, for messages.
+    may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
+    dropped: ClassVar[tuple[object, ...]] = ()  # What to emit in place of a record that the error policy skips.
+
+    def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
+        prepare = partial(prepare_callable, role=self.method)
+
+        # A timeout isolates calls in a child process.
+        timeout_s = self.policy.timeout_s if self.policy else 0.0
+        prepared = prepare_with_isolation(self.function, self.method, prepare, timeout_s, self.limits)
+        function = with_limits(prepared, self.limits)
+        calls = TimedCalls(function.call, function.label, returns_iterable=self.may_yield)
+
+        if function.is_concurrent:
+            results = self._apply_async(function, items)
+        elif self.policy is not None:
+            results = chain.from_iterable(self._apply_guarded(function, calls, items))
+        elif self.takes == "batches":
+            results = self.apply(calls.call, items)
+        else:
+            results = chain.from_iterable(starmap(self.apply, calls.runs(items)))
+
+        # Report progress here, because the next operator may buffer all results.
+        if self.may_yield:
+            results = with_progress(results, task().progress)
+        if function.setup is None and function.close is None:
+            return results
+
+        setup_results = self._results_of(function.setup)
+        close_results = self._results_of(function.close)
+        # `_finish` runs the hooks if a limit stops early.
+        hook_calls += [setup_results, close_results]
+        return chain(setup_results, results, close_results)
+
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
+        raise NotImplementedError
+
+    def argument_for(self, item: Any) -> object:
+        """Return what the function receives for an item of the input."""
+        return item
+
+    def items_in(self, result: object) -> Iterable[object]:
+        """Return the output items for a result that may contain many, such as the result of setup() or close()."""
+        return records_of(result, self.method)
+
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
+        """Return the output items for the `result` of an async or threaded call on `record`."""
+        return self.items_in(result)
+
+    def _results_of(self, method: Callable[[], object] | None) -> Iterator[object]:
+        if method is not None:
+            yield from self.items_in(method())
+
+    def _guard(self, function: UserFunction) -> "ErrorGuard":
+        from jobrunner.engine.runtime.record_errors import ErrorGuard  # Lazy: it imports pyarrow.
+
+        assert self.policy is not None
+        return ErrorGuard(self.policy, function.limits, dropped=self.dropped, set_up_again=function.set_up_again)
+
+    def _apply_guarded(
+        self, function: UserFunction, calls: TimedCalls, items: Iterator[object]
+    ) -> Iterator[Iterable[object]]:
+        from jobrunner.data.columns.arrow import copy_if_table
+
+        def apply_and_copy(call: Callable[..., Any], records: Iterator[object]) -> Iterator[object]:
+            results = self.apply(call, records)
+            if self.takes == "batches":
+                return map(copy_if_table, results)
+            return map(object_reuse.copy_if_mutable, results)
+
+        apply = apply_and_copy if self.may_yield else self.apply
+        return self._guard(function).run(function, calls, apply, items, may_yield=self.may_yield)
+
+    def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
+        # Lazy: asyncio is slow to import.
+        from jobrunner.engine.runtime.async_calls import AsyncCalls
+
+        takes_batches = self.takes == "batches"
+        copy = value_types.unchanged if takes_batches else object_reuse.copy_if_mutable
+
+        async def call(record: object) -> Iterable[object]:
+            return self.items_of_concurrent_call(record, await function.call(self.argument_for(record)))
+
+        def call_blocking(record: object) -> Iterable[object]:
+            return self.items_of_concurrent_call(record, function.call(self.argument_for(record)))
+
+        def yielded(item: object) -> Iterable[object]:
+            if takes_batches:
+                return self.items_in(item)
+            return (copy(item),)
+
+        adapted_function = msgspec.structs.replace(function, call=lambda item: function.call(self.argument_for(item)))
+        if not function.is_async:
+            adapted_function = msgspec.structs.replace(function, call=call_blocking)
+        elif not inspect.isasyncgenfunction(function.call):
+            adapted_function = msgspec.structs.replace(function, call=call)
+        calls = AsyncCalls(
+            adapted_function,
+            convert_result=lambda results: map(copy, results),
+            convert_item=yielded,
+            batches=takes_batches,
+            guard=self._guard(function) if self.policy else None,
+            reports_argument=True,
+        )
+        for results in calls.run(map(copy, items)):
+            yield from results
+
+
+class Map(Apply, frozen=True):
+    method = "map"
+    may_yield = False
+
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
+        for record in items:
+            try:
+                result = call(record)
+                if type(result) in _ASYNC_RESULT_TYPES:
+                    _refuse_unawaited(result, self.method)
+                yield result
+            except Exception as error:
+                blame(error, record)
+                raise
+
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
+        _refuse_unawaited(result, self.method)
+        return (result,)
+
+
+class Filter(Apply, frozen=True):
+    method = "filter"
+    may_yield = False
+
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
+        for record in items:
+            try:
+                result = call(record)
+                if result is True or (result is not False and self.is_true(result)):
+                    yield record
+            except Exception as error:
+                blame(error, record)
+                raise
+
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
+        if not self.is_true(result):
+            return ()
+        return (record,)
+
+    def is_true(self, result: object) -> bool:
+        # A coroutine is truthy, and would keep every record.
+        _refuse_unawaited(result, self.method)
+        return bool(result)
+
+
+class FlatMap(Apply, frozen=True):
+    method = "flat_map"
+
+    def apply(self, call: Callable[..., Any], items: Iterator[object]) -> Iterator[object]:
+        for record in items:
+            try:
+                result = call(record)
+                if type(result) is not list and type(result) is not GeneratorType:
+                    result = self.items_in(result)
+                returned = yield from result
+                if returned is not None and not isinstance(returned, bool):
+                    yield from self.items_in(returned)
+            except Exception as error:
+                blame(error, record)
+                raise
+
+
+class MapBatches(Apply, frozen=True):
+    """Call a function on batches of `batch_size` rows. If that is None, incoming batches keep their size."""
+
+    batch_size: int | None = None
+    batch_format: BatchFormat = "arrow"
+    result_schema: "pa.Schema | None" = None
+    starts_small: bool = False
+
+    method = "map_batches"
+    takes = "batches"
+    gives = "batches"
+
+    def input_from(self, items: Iterator[Any], item_form: str) -> Iterator[TracedBatch]:
+        """Regroup the input into batches of the size that the function expects."""
+        from jobrunner.dataset.operators.tables.batches import GrowingSlices, full_batches
+
+        if item_form != "batches":
+            batches = self._records_to_batches(super().input_from(items, item_form))
+        elif self.batch_size:
+            batches = full_batches(items, self.batch_size)
+        elif self.starts_small:
+            batches = GrowingSlices().slices(items)
+        else:
+            batches = slices_of(items, None)
+
+        rows_before = 0
+        for batch in batches:
+            origin = task_cursor().origins.get(id(batch))
+            yield TracedBatch(batch, rows_before, origin.positions(len(batch)) if origin else RecordReader())
+            rows_before += len(batch)
+
+    def argument_for(self, item: TracedBatch) -> object:
+        from jobrunner.dataset.expressions.frames import to_batch_format
+
+        return to_batch_format(item.rows, self.batch_format)
+
+    def _records_to_batches(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
+        marks: list[CursorMark] = []
+
+        def marked_records() -> Iterator[object]:
+            mark = task_cursor().mark
+            for record in records:
+                current = mark()
+                # Without a record, the cursor knows only the batch from which this one derives.
+                marks.append(
+                    CursorMark() if current.record is msgspec.UNSET else CursorMark(current.source, current.index)
+                )
+                yield record
+
+        first_size = 1 if self.starts_small else BATCH_RECORDS
+        for copies in copied_lists(marked_records(), self.batch_size, first_size=first_size):
+            try:
+                batches = list(value_batches.batches_of(copies.records()))
+            except value_batches.BatchConversionError as error:
+                reason = error.fields.get("reason", error.message)
+                raise NonRetryableError(
+                    f"map_batches: {reason}; convert the records to rows with map() first"
+                ) from error
+            yield from with_joined_origins(batches, marks.copy(), range(len(marks)))
+            marks.clear()
+
+    def apply(self, call: Callable[..., object], items: Iterator[TracedBatch]) -> Iterator["pa.RecordBatch"]:
+        for batch in items:
+            try:
+                yield from self.items_in(call(self.argument_for(batch)))
+            except Exception as error:
+                blame(error, batch)
+                raise
+            task().progress()
+
+    def items_in(self, result: object) -> Iterable["pa.RecordBatch"]:
+        from jobrunner.dataset.expressions.frames import batches_in
+
+        # `TimedCalls` wraps a generator in a chain.
+        if isinstance(result, GeneratorType | chain):
+            return chain.from_iterable(map(self.items_in, result))
+        if result is None:
+            return ()
+        _refuse_unawaited(result, self.method)
+        return batches_in(result, self.result_schema)

@@ -1,0 +1,103 @@
+"""The operators that end a final stage, and give its records the form that the output takes."""
+
+import base64
+from collections import deque
+from collections.abc import Iterator
+from itertools import chain, islice, repeat
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from jobrunner.data.columns.fields import as_row
+from jobrunner.data.formats.lazy_imports import object_reuse, pa
+from jobrunner.data.formats.textual.text import WHOLE_LINE
+from jobrunner.dataset.operators.chain import OnBatches, Operator
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.pickling import RowPickler, class_names, class_order
+from jobrunner.support.error_text import DROP_RECORDS
+from jobrunner.support.errors import NonRetryableError
+
+if TYPE_CHECKING:
+    pass
+
+
+FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/resume/submitter/first_format.py.
+
+
+class ToOutput(Operator, frozen=True):
+    """Pass the records through, after checking that the first is a row or a pair."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        return chain(map(row_or_pair, islice(items, 1)), items)
+
+
+def row_or_pair(record: object) -> object:
+    if record is None:
+        raise NonRetryableError(f"write: a record is None: {DROP_RECORDS}")
+    if _is_line(record) and not object_reuse.is_row(record):
+        shown = f"{record!r:.200} of type {type(record).__name__}"
+        fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'
+        raise NonRetryableError(
+            f"write: a record must be a dict, a dataclass, a pydantic model or a tuple of two, not {shown}; {fix}"
+        )
+    return record
+
+
+class ToLines(Operator, frozen=True):
+    """Prepare records for a text format. A record that is neither a pair nor a row is written as a whole line."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        for first in islice(items, 1):
+            records = chain((first,), items)
+            if _is_line(first):
+                yield from map(_whole_line, records)
+            else:
+                yield from records
+
+
+def _is_line(record: object) -> bool:
+    if type(record) is str:
+        return True
+    is_pair = isinstance(record, tuple) and len(record) == 2
+    return not is_pair and as_row(record) is None
+
+
+def _whole_line(record: object) -> tuple[object, str]:
+    if not _is_line(record):
+        raise NonRetryableError(f"write_text: cannot write {record!r:.200} among lines of text; convert it with map()")
+    return record, WHOLE_LINE
+
+
+class ToCount(Operator, frozen=True):
+    """Emit one line with the number of records."""
+
+    def run(self, items: Iterator[object]) -> Iterator[tuple[str, str]]:
+        last = deque(enumerate(items, 1), maxlen=1)  # Counts without a Python loop.
+        total = 0
+        if last:
+            total, _ = last.pop()
+        yield str(total), ""
+
+
+class BatchesToCount(ToCount, frozen=True):
+    takes = "batches"
+
+    def run(self, items: Iterator[Any]) -> Iterator[tuple[str, str]]:
+        yield str(sum(map(len, items))), ""
+
+
+class BatchesToOutput(OnBatches, frozen=True):
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+        return items
+
+
+class ToPickles(Operator, frozen=True):
+    """Emit each record as a line with its pickle in Base64. The first line also describes the job's classes."""
+
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
+        # Pickles refer to the job's classes by number. Clients of 0.1.0 expect a header of three items.
+        writer = "\t".join([task().job, *class_names()])
+        header = msgspec.json.encode([writer, *class_order()])
+        lines = map(base64.b64encode, map(RowPickler().dump, items))
+        first = (b"%b %b" % (header, line) for line in islice(lines, 1))
+        return zip(chain(first, lines), repeat(""))
