@@ -361,11 +361,12 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
         return cut_short
 
     def failed_calls_error(
-        self, parents: Mapping[str, Iterable[str]], complete: Container[str], submit: SubmitJob
+        self, parents: Mapping[str, Iterable[str]], complete: Container[str], submit: SubmitJob, *, level: int = 2
     ) -> str:
         """Return an error message if a function has received all its records and too many calls failed, or else "".
 
-        Once the whole job is complete, the rate also applies to the records that could not be parsed.
+        Once the whole job is complete, the rate also applies to the records that could not be parsed. `level`
+        is the masters' feature level.
         """
         for stage, _ in _complete_with_parallel(list(self.failing), parents, complete):
             for function in sorted(self.failing[stage]):
@@ -375,13 +376,12 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
                     continue
                 if message := too_many_failures(function, counts, submit.max_error_rate):
                     return message
-        if (
-            submit.may_fail_all_calls
-            or submit.max_error_rate is None
-            or not all(stage in complete for stage in parents)
-        ):
+        if submit.max_error_rate is None or not all(stage in complete for stage in parents):
             return ""
         unreadable = self.counters.get(UNREADABLE, 0)
+        may_be_outage = level >= 2 and submit.is_incremental and unreadable >= _LOAD_OUTAGE_RECORDS_MIN
+        if submit.may_fail_all_calls and not may_be_outage:
+            return ""
         parsing = CallCounts(records=unreadable + self.counters.get("input.records", 0), failed=unreadable)
         return too_many_failures("parsing the input", parsing, submit.max_error_rate)
 

@@ -75,6 +75,7 @@ class BadRecords:
         self.counters: dict[str, int] = {}
         self.by_file: dict[str, int] = {}  # The number of bad records, by file URL.
         self.calls: dict[str, CallCounts] = {}  # By function name.
+        self._first_unread = ""  # Describes the first record that could not be parsed.
         self._buffer: list[_KeptRecord] = []
         self._buffer_bytes = 0
 
@@ -91,9 +92,18 @@ class BadRecords:
             return
 
         add_counts(self.counters, {UNREADABLE: 1})
+        if not self._first_unread:
+            self._first_unread = f"{_describe_position(position)}: {self._mask(reason)[:TEXT_CHARS_MAX]}"
         self._count(position, reason)
         if self.plan.bad_records == "keep":
             self._keep(position, text, function="", reason=reason)
+
+    def nothing_parsed_error(self) -> str:
+        """Return the job's error if no task has parsed any record of this source, or "" if none was skipped."""
+        # With this rate, the job's totals decide, since a load may then reject all of a few records.
+        if not self._first_unread or self.plan.max_error_rate == 1:
+            return ""
+        return f"no record of the input could be parsed, such as {self._first_unread}"
 
     def failed(self, policy: ErrorPolicy, position: RecordPosition | None, record: object, reason: str) -> None:
         """Add a record for which a function raised. Raises NonRetryableError if there are too many bad records."""

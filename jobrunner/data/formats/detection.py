@@ -4,7 +4,7 @@ The submitter runs the detection before the job starts, so that unsplittable fil
 rejected early. Readers repeat the detection for every file that they read from the start.
 
 Readers split text at the byte 0x0a (newline). In encodings such as UTF-16, it can be part of another character, so the
-text is transcoded to UTF-8 first. Undecodable bytes are preserved as lone surrogates, as with `surrogateescape`.
+text is transcoded to UTF-8 first. What cannot be decoded stays invalid in that text, so that only its line is bad.
 """
 
 import bz2
@@ -14,14 +14,15 @@ import re
 import zlib
 from collections.abc import Iterator
 from functools import lru_cache, partial
+from itertools import chain
 from typing import Any, BinaryIO, cast
 
 import msgspec
 
 from jobrunner.data.formats.lazy_imports import compression
 from jobrunner.data.storage.filesystem import BlockStream, read_exactly
-from jobrunner.data.storage.urls import compression_of
-from jobrunner.support.errors import SpecError
+from jobrunner.data.storage.urls import compression_of, shown_url
+from jobrunner.support.errors import BadInput, SpecError
 
 HEAD_BYTES = 512
 
@@ -67,6 +68,7 @@ _BINARY_MAGIC = (  # The magic number, description and advice for each binary fo
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
 _WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
+_WIDE_TEXT = re.compile(rb"\0?(?:[^\0]\0){4,}[^\0]?")  # It is valid UTF-8, so decoding would not refuse it.
 # Text can also start with these magic numbers, so they count only if the first bytes include a NUL.
 _AMBIGUOUS_MAGIC = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _FILES_ADVICE))
 
@@ -123,10 +125,8 @@ def detect_uncompressed(head: bytes, *, encoding: str = "") -> DetectedContent:
         for magic, description, advice in _AMBIGUOUS_MAGIC:
             if head.startswith(magic):
                 return DetectedContent(other_format=f"{description}: {advice}")
-        if name := _guess_utf16(head):
-            return DetectedContent(
-                other_format=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it"
-            )
+        if _WIDE_TEXT.fullmatch(head[:64]):
+            return DetectedContent(other_format=f"text with many zero bytes: {encoding_advice('utf-16-le')}")
     return DetectedContent(encoding=encoding)
 
 
@@ -170,17 +170,8 @@ def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -
     raise ValueError(detected_format or f"not {what}")
 
 
-def _guess_utf16(head: bytes) -> str:
-    """Return "utf-16-le" or "utf-16-be" if zero and non-zero bytes alternate, as in Latin text; otherwise ""."""
-    even = head[0:64:2]
-    odd = head[1:64:2]
-    if len(odd) < 4:
-        return ""
-    if not any(odd) and 0 not in even:
-        return "utf-16-le"
-    if not any(even) and 0 not in odd:
-        return "utf-16-be"
-    return ""
+def encoding_advice(example: str = "cp1252") -> str:
+    return f"name its encoding, as in encoding={example!r}, or with the setting input.encoding"
 
 
 @lru_cache(maxsize=64)
@@ -277,7 +268,6 @@ UNBOUNDED_SIZE = 1 << 62
 
 _BLOCK_BYTES = 1 << 20
 _SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")
-_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class TextFile(msgspec.Struct, frozen=True):
@@ -291,21 +281,17 @@ class TextFile(msgspec.Struct, frozen=True):
 
     def decode_losslessly(self, data: bytes) -> tuple[str, int]:
         """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
-        text = data.decode(self.encoding, "surrogatepass" if self.is_transcoded else _KEEP_BYTES_HANDLER)
+        text = data.decode(self.encoding, "surrogatepass" if self.is_transcoded else "surrogateescape")
         return text, len(_SURROGATE_LINE.findall(text))
 
-    def decode_with_replacement(self, data: bytes) -> str:
-        """Decode complete lines, replacing undecodable bytes with U+FFFD."""
-        if self.is_transcoded:
-            return _SURROGATE.sub("\ufffd", data.decode(self.encoding, "surrogatepass"))
-        return data.decode(self.encoding, "replace")
 
-
-def open_text(file: BinaryIO, url: str, *, encoding: str = "", head_bytes: int = HEAD_BYTES) -> TextFile:
+def open_text(
+    file: BinaryIO, url: str, *, encoding: str = "", errors: str = "replace", head_bytes: int = HEAD_BYTES
+) -> TextFile:
     """Open a text file. `encoding` is the user's setting ("" means UTF-8); a byte order mark overrides it.
 
     Reads `head_bytes` up front to detect the format. That must be at least HEAD_BYTES, or the size of a smaller file.
-    Raises BadCompression.
+    `errors` applies if the text must be transcoded. Raises BadCompression, and then also BadInput.
     """
     head = read_exactly(file, head_bytes)
     content = detect_content(head[:HEAD_BYTES], url, encoding=encoding)
@@ -323,36 +309,25 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", head_bytes: int =
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
         return TextFile(file, head, encoding, start_offset=content.bom_bytes, is_splittable=not is_compressed)
-    utf8_file = cast(BinaryIO, BlockStream(_transcode_blocks(head, file, encoding)))
+    utf8_file = cast(BinaryIO, BlockStream(_transcode_blocks(head, file, url, encoding=encoding, errors=errors)))
     head = read_exactly(utf8_file, HEAD_BYTES)
     return TextFile(utf8_file, head, start_offset=content.bom_bytes, is_splittable=False, is_transcoded=True)
 
 
-def _transcode_blocks(head: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
-    """Transcode `head`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
-    decoder = codecs.getincrementaldecoder(encoding)(_KEEP_BYTES_HANDLER)
-    yield decoder.decode(head).encode("utf-8", "surrogatepass")
-    while data := read_exactly(file, _BLOCK_BYTES):
-        yield decoder.decode(data).encode("utf-8", "surrogatepass")
-    yield decoder.decode(b"", final=True).encode("utf-8", "surrogatepass")
-
-
-def _keep_undecodable_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Handle a decoding error by preserving the bytes as lone surrogates where possible."""
-    if not isinstance(error, UnicodeDecodeError):
-        raise error
-    is_wide = error.encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32"))
+def _transcode_blocks(head: bytes, file: BinaryIO, url: str, *, encoding: str, errors: str) -> Iterator[bytes]:
+    """Transcode `head`, then `file`, to UTF-8. Undecodable bytes become lone surrogates, unless they are replaced."""
+    if errors != "replace":
+        errors = "surrogatepass" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
+    blocks = chain([head], iter(partial(read_exactly, file, _BLOCK_BYTES), b""))
     try:
-        return codecs.lookup_error("surrogatepass" if is_wide else "surrogateescape")(error)
-    except UnicodeDecodeError:
-        # Truncated input, or an ASCII byte, which has no surrogate.
-        return "\ufffd", error.end
+        for text in codecs.iterdecode(blocks, encoding, errors):
+            yield text.encode("utf-8", "surrogatepass")
+    except UnicodeError as error:
+        raise BadInput(
+            f"{shown_url(url)} is not {encoding} ({error}): {encoding_advice()}", url=url, offset=0
+        ) from None
 
 
 def escape_surrogates(text: str) -> str:
     """Escape the lone surrogates of file names and undecodable lines as \\udNNN, because messages are UTF-8."""
     return text.encode("utf-8", "backslashreplace").decode()
-
-
-_KEEP_BYTES_HANDLER = "jobrunner.keep"
-codecs.register_error(_KEEP_BYTES_HANDLER, _keep_undecodable_bytes)

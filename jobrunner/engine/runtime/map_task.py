@@ -144,6 +144,13 @@ class MapRunner:
         if self._input.is_cut_short(has_stopped_early=has_stopped_early):
             self.task.dismissed.add(INPUT_LEFT_UNREAD)
 
+        if bad.plan.bad_records != "fail" and isinstance(self._input, SplitInput):
+            key = f"nothing parsed in source {bad.source}"
+            if self._reader.records:
+                self.task.dismissed.add(key)
+            elif message := bad.nothing_parsed_error():
+                self.task.provisional_errors[key] = message
+
         # Count calls anyway: a resumed run with `on_error` may reuse this task.
         if self._name and not calls:
             calls = {self._name: CallCounts(self._reader.records)}

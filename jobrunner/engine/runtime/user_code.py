@@ -124,7 +124,8 @@ def describe_failure(error: BaseException) -> FailureReport:
             position = RecordPosition(position.url, -1)
     elif isinstance(error, BadInput):
         position = RecordPosition(error.fields["url"], error.fields["offset"])
-        if isinstance(error, BadRecord):
+        # Skipping would lose every row that has an accent, although only the encoding is wrong.
+        if isinstance(error, BadRecord) and not isinstance(error.__cause__, UnicodeError):
             error.add_note(_SKIP_HINT)
 
     error = original_error(error)

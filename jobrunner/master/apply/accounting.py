@@ -3,20 +3,11 @@
 from jobrunner.master.apply.map_locality import count_locality
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import (
-    AssignedAttempt,
-    StageRecord,
-    estimate_start_ms,
-)
+from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, estimate_start_ms
 from jobrunner.protocol.client import JobError
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import (
-    BlockOffer,
-    CommitTaskResult,
-    MapResult,
-    OutputResult,
-)
+from jobrunner.protocol.worker import BlockOffer, CommitTaskResult, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.ids import SessionId, StageName, TaskId
 
@@ -69,7 +60,7 @@ def check_stage_totals(state: MasterState, job: JobRecord) -> None:
     parents = {str(name): [edge.source for edge in stage.spec.edges] for name, stage in job.stages.items()}
     # In the end, even a stage that has lost output counts as complete, because that output is no longer needed.
     complete = {str(name) for name, stage in job.stages.items() if stage.complete or is_sealed}
-    if error_text := job.tally.failed_calls_error(parents, complete, job.submit):
+    if error_text := job.tally.failed_calls_error(parents, complete, job.submit, level=state.level):
         state.fail_job(job, JobError("bad_records", error_text))
     elif confirmed_error := job.tally.confirmed_error(job.submit.stages, complete):
         name, message = confirmed_error

@@ -197,8 +197,8 @@ class InputSection(Section):
         "match their manifest: reject the job, or warn and read the files as they are",
     )
     errors: Literal["surrogateescape", "replace", "strict"] = Field(
-        default="surrogateescape",
-        description="policy for undecodable bytes: pass them through unchanged, replace them, or fail the job",
+        default="strict",
+        description="policy for undecodable bytes: pass them through unchanged, replace them, or make a bad record",
     )
     encoding: str = Field(
         default="",

@@ -71,7 +71,7 @@ class InputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     split_bytes: int = 33_554_432
     split_files_max: int = 10_000
     directory_checks: Literal["fail", "warn"] = "fail"
-    errors: Literal["surrogateescape", "replace", "strict"] = "surrogateescape"
+    errors: Literal["surrogateescape", "replace", "strict"] = "strict"
     encoding: str = ""
     line_bytes_max: int = 268_435_456
     bad_records: Literal["fail", "skip", "keep"] = "fail"

@@ -328,5 +328,5 @@ def test_parquet_with_dictionary_offsets_of_zero(tmp_path, mappers):
 
 def test_python_caller_is_warned_of_undecodable_lines(caplog):
     Path("names.txt").write_bytes("Müller\n".encode("latin-1"))
-    jr.read_text("names.txt").write_text("out", inline=True)
+    jr.read_text("names.txt").write_text("out", inline=True, settings={"input.errors": "surrogateescape"})
     assert "1 line of the input held undecodable bytes" in caplog.text

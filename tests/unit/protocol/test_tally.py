@@ -80,7 +80,10 @@ def test_undecodable_lines_are_attributed_to_their_files(tmp_path: Path) -> None
     for name, data in {"a": b"\xff\n", "b": b"fine\n", "c": b"\xfe\nx\n\xfd\n"}.items():
         (tmp_path / "in" / name).write_bytes(b"text\n" + data)
     job = Job(map=lambda line: [(len(line), 1)])
-    result = job.run(input=str(tmp_path / "in"), output=str(tmp_path / "out"), inline=True, mappers=1)
+    settings = {"input.errors": "surrogateescape"}
+    result = job.run(
+        input=str(tmp_path / "in"), output=str(tmp_path / "out"), inline=True, mappers=1, settings=settings
+    )
     assert result.counters[UNDECODABLE] == 3
     by_name = {Path(file).name: count for file, count in result.status.notes.undecodable_lines.items()}
     assert by_name == {"a": 1, "c": 2}

@@ -242,6 +242,8 @@ def _sample(
 ) -> tuple[dict[str, pa.Array], bool]:
     """Return a sample of the named columns, and whether it has all rows. A file's unused budget goes to later files."""
     untyped_options = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
+    # Tasks report undecodable lines. Skipping each of them here would only be slow.
+    context = replace(context, errors="replace")
     chunks = {name: [arrow.text_column([])] for name in names}
     has_all_rows = True
     remaining_bytes = SAMPLE_BYTES

@@ -32,6 +32,7 @@ from jobrunner.data.formats.detection import (
     decompress_head,
     detect_content,
     detect_uncompressed,
+    encoding_advice,
     is_zip,
     open_text,
 )
@@ -221,7 +222,9 @@ class LineReader(RecordReader):
 
     def _error(self, number: int, reason: str) -> BadRecord:
         """Return the error for a record, given its index in `_data`."""
-        offset = self.position(number).offset
+        return self._error_at(self.position(number).offset, reason)
+
+    def _error_at(self, offset: int, reason: str) -> BadRecord:
         return BadRecord(f"{self.url}: the line at byte {offset}: {reason}", url=self.url, offset=offset, reason=reason)
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
@@ -283,7 +286,7 @@ class LineReader(RecordReader):
         # Use one read for both format detection and the first block.
         if start == 0 and size != UNSIZED:
             head_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
-        self._text = open_text(file, self.url, encoding=self._encoding, head_bytes=head_bytes)
+        self._text = open_text(file, self.url, encoding=self._encoding, errors=self._errors, head_bytes=head_bytes)
         if self._text.other_format:
             raise BadInput(f"{shown_url(self.url)} is {self._text.other_format}", url=self.url, offset=0)
 
@@ -427,18 +430,14 @@ class LineReader(RecordReader):
     def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
         if self._errors == "strict":
             offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
-            reason = f"byte {data[error.start]:#04x} at {self._offset + error.start} is not {error.encoding.upper()}"
+            reason = f"byte {data[error.start]:#04x} is not {self._text.encoding.upper()}; {encoding_advice()}"
             if self._text.is_transcoded:
-                reason = (
-                    f"the line at byte {offset} of its text is not {self._encoding or 'in the encoding of its BOM'}"
-                )
-            raise BadRecord(
-                f"{self.url}: {reason} (input.errors = strict)", url=self.url, offset=offset, reason=reason
-            ) from error
+                reason = f"it is not {self._encoding or 'in the encoding of its BOM'}; {encoding_advice()}"
+            raise self._error_at(offset, reason) from error
         text, lines = self._text.decode_losslessly(data)
         self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) + lines
         if self._errors == "replace":
-            return self._text.decode_with_replacement(data)
+            return data.decode(self._text.encoding, "replace")
         return text
 
 

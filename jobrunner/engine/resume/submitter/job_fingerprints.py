@@ -232,6 +232,8 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int, hasher: _Setti
         input_plan = plan.sources[source]
         parts["an option of the input format"] = hasher.digest(hasher.options(input_plan.format))
         options = hasher.fields(input_plan, ignored=_INPUT_IGNORED)
+        if not hasher.is_portable and input_plan.errors == "strict":
+            options["errors"] = "surrogateescape"  # The default of release 0.1.0.
         parts |= {f"input.{name}": hasher.digest(value) for name, value in options.items()}
 
     # Any stage may convert the new rows, and only reduce stages read the table.

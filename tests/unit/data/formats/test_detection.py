@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from jobrunner.data.formats.detection import check_encoding, is_splittable
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.read_context import ReadContext
+from jobrunner.data.formats.read_context import BadRecord, ReadContext
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text, encode_text
@@ -118,12 +118,19 @@ def test_undecodable_names_stay_distinct_and_round_trip(tmp_path: Path) -> None:
     assert counters[UNDECODABLE] == 3
 
 
-def test_utf16_with_lone_surrogate_or_truncated_character_is_read(tmp_path: Path) -> None:
+def test_utf16_with_lone_surrogate_has_one_bad_line(tmp_path: Path) -> None:
     """Windows file names can contain lone surrogates."""
-    (tmp_path / "x").write_bytes(b"\xff\xfe" + "a".encode("utf-16-le") + b"\x00\xd8\n\x00b")
-    assert read(tmp_path / "x") == ["a\ud800", "\ufffd"]
-    assert read(tmp_path / "x", errors="replace") == ["a\ufffd", "\ufffd"]
-    with pytest.raises(BadInput, match="not in the encoding of its BOM"):
+    (tmp_path / "x").write_bytes(b"\xff\xfe" + "a".encode("utf-16-le") + b"\x00\xd8\n\x00b\x00")
+    assert read(tmp_path / "x") == ["a\ud800", "b"]
+    assert read(tmp_path / "x", errors="replace") == ["a\ufffd", "b"]
+    with pytest.raises(BadRecord, match="not in the encoding of its BOM"):
+        read(tmp_path / "x", errors="strict")
+
+
+def test_utf16_that_ends_within_a_character_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "x").write_bytes("a\nb".encode("utf-16")[:-1])
+    assert read(tmp_path / "x", errors="replace") == ["a", "\ufffd"]
+    with pytest.raises(BadInput, match="truncated"):
         read(tmp_path / "x", errors="strict")
 
 
@@ -150,7 +157,7 @@ def test_compression_is_detected_without_extension(tmp_path: Path, compress: Any
         (b"\xff\xff\xff\xff\x70\x00", 'an Arrow stream: input_format = "arrow" reads it'),
         (b"WARC/1.0\r\nWARC-Type: warcinfo\r\n", 'a WARC file: use input_format = "warc"'),
         (gzip.compress(b"WARC/1.1\r\nWARC-Type: warcinfo\r\n", mtime=0), "a WARC file"),
-        ("plain text".encode("utf-16-le"), "UTF-16-LE without a byte order mark: input.encoding = utf-16-le reads it"),
+        ("plain text".encode("utf-16-le"), "text with many zero bytes: name its encoding"),
         (b"name".ljust(257, b"\x00") + b"ustar\x00", "a tar archive"),
     ],
 )

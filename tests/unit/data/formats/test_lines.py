@@ -90,9 +90,9 @@ def test_undecodable_lines_are_replaced_and_counted(tmp_path: Path) -> None:
 def test_strict_error_reports_byte(tmp_path: Path) -> None:
     path = tmp_path / "x"
     path.write_bytes(b"good\nb\xffd\n")
-    with pytest.raises(BadInput, match="byte 0xff at 6 ") as caught:
+    with pytest.raises(BadInput, match="byte 5: byte 0xff is not UTF-8") as caught:
         lines(path, errors="strict")
-    assert caught.value.fields == {"url": str(path), "offset": 5, "reason": "byte 0xff at 6 is not UTF-8"}
+    assert (caught.value.fields["url"], caught.value.fields["offset"]) == (str(path), 5)
 
 
 @pytest.mark.parametrize("block", [16, 100, 1 << 20])
