@@ -8,6 +8,7 @@ checks.py                validation before submission
 staging.py               setup and cleanup
 attempt.py               output files of one attempt
 publish.py               publication and retraction
+replacement.py           the protection that a new output takes from the old one
 maintenance.py           `recover` and `gc`
 disk.py, hdfs_disk.py    file operations on POSIX file systems and on HDFS
 """

@@ -20,7 +20,8 @@ import msgspec
 
 from jobrunner.commit.directory.paths import is_sentinel
 from jobrunner.data.storage.client_cache import refresh
-from jobrunner.data.storage.permissions import FILE_MODE, make_output_directory
+from jobrunner.data.storage.permissions import DIRECTORY_MODE, FILE_MODE, make_output_directory
+from jobrunner.data.storage.protection import Protection, protect, read_protection
 from jobrunner.support.errors import CommitRefused, StorageFailed
 from jobrunner.support.system.files import name_in_errors
 
@@ -116,6 +117,13 @@ class Disk(Protocol):
         """True if a rename may report success without effect, as on HDFS, so that the caller must check it."""
 
     def mkdir(self, path: str) -> None: ...
+    def make_protected(self, path: str, protection: Protection) -> None:
+        """Give a directory this protection, and first create it unless it exists."""
+
+    def protection(self, path: str) -> Protection | None:
+        """Return a path's protection, or None if the file system has none. The path must exist."""
+
+    def protect(self, path: str, protection: Protection) -> None: ...
     def claim(self, path: str) -> None:
         """Create a directory exclusively: one caller succeeds, and all others get FileExistsError."""
 
@@ -156,6 +164,19 @@ class PosixDisk:
     def mkdir(self, path: str) -> None:
         refresh(path)
         make_output_directory(path)
+
+    def make_protected(self, path: str, protection: Protection) -> None:
+        refresh(path)
+        with contextlib.suppress(FileExistsError):
+            make_output_directory(path, DIRECTORY_MODE if protection.is_public else stat.S_IRWXU)
+        self.protect(path, protection)
+
+    def protection(self, path: str) -> Protection | None:
+        refresh(path)
+        return read_protection(path)
+
+    def protect(self, path: str, protection: Protection) -> None:
+        protect(path, protection)
 
     def claim(self, path: str) -> None:
         self.mkdir(path)

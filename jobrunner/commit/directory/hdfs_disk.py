@@ -19,9 +19,10 @@ import posixpath
 import stat
 import uuid
 
-from jobrunner.commit.directory.disk import WritableFile, write_and_close
+from jobrunner.commit.directory.disk import WritableFile, mkdir_if_missing, write_and_close
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, rename_and_check
 from jobrunner.data.storage.object_store import os_errors
+from jobrunner.data.storage.protection import Protection
 from jobrunner.support.errors import CommitRefused
 
 _TRIES = 3  # For renames that report success but have no effect.
@@ -42,6 +43,16 @@ class RenameDisk:
         if self._tree.info(path) is not None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         self._tree.make(path)
+
+    def make_protected(self, path: str, protection: Protection) -> None:
+        mkdir_if_missing(self, path)
+        self.protect(path, protection)
+
+    def protection(self, path: str) -> Protection | None:
+        return self._tree.protection(path)
+
+    def protect(self, path: str, protection: Protection) -> None:
+        self._tree.protect(path, protection)
 
     def claim(self, path: str) -> None:
         """Create a directory exclusively by renaming a temporary directory to `path`. Only one rename can succeed."""

@@ -31,6 +31,7 @@ from jobrunner.commit.directory.paths import (
     directories_of,
     hidden_name,
 )
+from jobrunner.commit.directory.replacement import protect_like, read_old_output
 from jobrunner.commit.directory.staging import (
     find_instance,
     hide_replaced_output,
@@ -284,9 +285,16 @@ class Publisher:
         map_concurrently(lambda number: self._move_file(sources[number], *files[number], instance), range(len(files)))
         failpoint("commit.move.all")
         self._disk.rename_idempotently(success_path, os.path.join(instance.final, SUCCESS))
+        self._protect_final(instance, directories, [SUCCESS, *(file.file for _, file in files)])
         # Without these syncs, a power failure could keep the rename of final/ but lose some of the moves into it.
         map_concurrently(self._disk.sync_directory, [*directories, instance.final])
         failpoint("commit.success.after")
+
+    def _protect_final(self, instance: InstanceDirectory, directories: list[str], files: list[str]) -> None:
+        """Give final/ the protection of the old output. If that has been moved away, a publisher has done so before."""
+        if old := read_old_output(self._paths.output, self._disk):
+            relative = [os.path.relpath(path, instance.final) for path in directories]
+            protect_like(old, instance.final, directories=relative, files=files, disk=self._disk)
 
     def _move_file(self, source: str, winner: Winner, file: OutputFile, instance: InstanceDirectory) -> None:
         """Move a winner's file into final/, unless another process has."""

@@ -27,6 +27,7 @@ from jobrunner.commit.directory.paths import (
     StagingPaths,
     hidden_name,
 )
+from jobrunner.commit.directory.replacement import read_old_output, staging_protection
 from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.support.errors import CommitRefused, StagingGone
@@ -77,7 +78,12 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     if tested is None:
         tested = set()
     disk.make_parents(paths.parent)
-    mkdir_if_missing(disk, paths.staging)
+    # A setup that has got as far as `attempts` has protected the directory.
+    old = read_old_output(paths.output, disk) if disk.stat(paths.attempts) is None else None
+    if old is None:
+        mkdir_if_missing(disk, paths.staging)
+    else:
+        disk.make_protected(paths.staging, staging_protection(old))
     try:
         _create_subdirectories(paths, disk, tested)
     except FileNotFoundError as error:

@@ -18,6 +18,7 @@ from jobrunner.data.storage.permissions import (
     make_output_directories,
     write_output_file,
 )
+from jobrunner.data.storage.protection import read_protection
 from jobrunner.data.storage.urls import is_local
 
 T = TypeVar("T")
@@ -147,7 +148,9 @@ class _LocalDirectory:
 
         for path in (*subdirectories, *(f"{self.url}/{parent}" for parent in parents)):
             with contextlib.suppress(OSError):
-                os.rmdir(path)
+                # The user may have made the table's directory in order to protect it, which the next job would not.
+                if path != f"{self.url}/" or read_protection(self.url).is_public:
+                    os.rmdir(path)
 
     def _refuse_links(self, directory: str) -> None:
         for path in (directory, *_parents(directory)):

@@ -7,6 +7,7 @@
     read_ahead            the reader of remote files; `http_files` reads from web servers
     client_cache          a fresh view of a path on a network file system
     permissions           the modes of new files and directories in an output
+    protection            the mode, group and ACL that a replacement keeps
     temporary             the shared outputs through which clients collect results
     retries, traffic      the retry policy, the counters and the threads of all remote requests
     s3_filesystem         the file system of s3:// URLs, with the endpoint and credentials of `s3_access`

@@ -13,8 +13,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import posixpath
+import stat
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -22,6 +23,7 @@ import msgspec
 
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.object_store import os_errors, retry_call, to_os_error
+from jobrunner.data.storage.protection import Protection
 from jobrunner.data.storage.urls import scheme_of
 
 if TYPE_CHECKING:
@@ -32,6 +34,8 @@ T = TypeVar("T")
 # Stores with atomic directory rename. Never add a store where fsspec copies and deletes (S3, adlfs): no probe can prove
 # that a rename is atomic.
 RENAME_SCHEMES = frozenset({"hdfs", "webhdfs"})
+
+_PERMISSION_BITS = 0o1777  # HDFS uses higher ones as flags.
 
 
 class FileStatus(msgspec.Struct, frozen=True):
@@ -71,6 +75,12 @@ class FileTree(Protocol):
 
     def delete_empty(self, path: str) -> None:
         """Delete a directory non-recursively, failing if it is not empty."""
+
+    def protection(self, path: str) -> Protection | None:
+        """Return the protection of an existing path, or None if the server reports none."""
+
+    def protect(self, path: str, protection: Protection) -> None:
+        """Give a path this protection. It keeps its owner."""
 
 
 def call_webhdfs(
@@ -138,6 +148,49 @@ class FsspecTree:
         else:
             self._send(path, lambda: self._filesystem.rmdir(path))
 
+    def protection(self, path: str) -> Protection | None:
+        info = self._send(path, lambda: self._filesystem.info(path))
+        if "permission" not in info:
+            return None
+        bits = int(info["permission"], 8) if self._is_web else info["permission"]
+        kind = stat.S_IFDIR if info["type"] == "directory" else stat.S_IFREG
+        entries = self._acl_entries(path, info)
+        acl = ",".join(entry for entry in entries if not entry.startswith("default:"))
+        default_acl = ",".join(entry for entry in entries if entry.startswith("default:"))
+        return Protection(kind | bits & _PERMISSION_BITS, "", info["group"], acl.encode(), default_acl.encode())
+
+    def _acl_entries(self, path: str, info: dict[str, Any]) -> Sequence[str]:
+        """Return entries such as "user:ann:r-x". Those that the permission bits hold are left out."""
+        if not self._is_web:
+            return list(self._send(path, lambda: self._filesystem.acl_entries(path)))
+        if not info.get("aclBit"):
+            return []
+        response = self._send(path, lambda: call_webhdfs(self._filesystem, "GETACLSTATUS", path))
+        return list(response.json()["AclStatus"]["entries"])
+
+    def protect(self, path: str, protection: Protection) -> None:
+        current = self.protection(path)
+        if current is None or current == protection:
+            return
+        mode = protection.mode & _PERMISSION_BITS
+        if current.group != protection.group:
+            try:
+                self._change(path, "SETOWNER", group=str(protection.group))
+            except PermissionError:
+                mode = current.narrowed(protection).mode & mode
+        if (current.acl, current.default_acl) != (protection.acl, protection.default_acl):
+            # Setting only an access ACL would leave the default one. The mode fills in the first two entries.
+            self._change(path, "REMOVEACL")
+            entries = [b"user::rwx,other::---", protection.acl or b"group::---", protection.default_acl]
+            self._change(path, "SETACL", aclspec=b",".join(filter(None, entries)).decode())
+        self._change(path, "SETPERMISSION", permission=f"{mode:o}")
+
+    def _change(self, path: str, operation: str, **parameters: str) -> None:
+        if self._is_web:
+            self._send(path, lambda: call_webhdfs(self._filesystem, operation, path, method="put", **parameters))
+        else:
+            self._send(path, lambda: self._filesystem.change_protection(path, operation, *parameters.values()))
+
 
 def open_tree(url: str) -> tuple[FileTree, str]:
     """Return the tree for a URL and the path in it. The scheme must be in RENAME_SCHEMES. Raises SpecError, OSError."""
@@ -146,6 +199,14 @@ def open_tree(url: str) -> tuple[FileTree, str]:
     except OSError as error:
         raise to_os_error(error, url) from error
     return FsspecTree(filesystem, scheme_of(url)), path.rstrip("/")
+
+
+def close_to_readers(url: str) -> None:
+    """Close a directory to the classes of users that cannot write to it. Raises SpecError, OSError."""
+    tree, path = open_tree(url)
+    if current := tree.protection(path):
+        closed = (stat.S_IRWXG | stat.S_IRWXO) & ~current.writer_bits
+        tree.protect(path, msgspec.structs.replace(current, mode=current.mode & ~closed))
 
 
 def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:

@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 from xml.etree import ElementTree
 
+from hdfs_native import AclEntry
 from hdfs_native.fsspec import BaseFileSystem
 
 from jobrunner.data.storage.retries import TransientError, send
@@ -96,6 +97,30 @@ class NativeHdfs(BaseFileSystem):
         if detail:
             return list(map(_with_mtime, entries))
         return entries
+
+    def acl_entries(self, path: str) -> list[str]:
+        """Return the entries of a path's ACL as WebHDFS writes them, such as "default:user:ann:r-x"."""
+        try:
+            entries = self.client.get_acl_status(path).entries
+        except OSError as error:
+            # The cluster has disabled ACLs.
+            if "AclException" in str(error):
+                return []
+            raise
+        texts = (f"{entry.scope}:{entry.type}:{entry.name or ''}:{entry.permissions}" for entry in entries)
+        return [text.removeprefix("access:") for text in texts]
+
+    def change_protection(self, path: str, operation: str, value: str = "") -> None:
+        """Do what the WebHDFS `operation` does with its only parameter."""
+        if operation == "SETOWNER":
+            self.client.set_owner(path, group=value)
+        elif operation == "SETPERMISSION":
+            self.client.set_permission(path, int(value, 8))
+        elif operation == "REMOVEACL":
+            self.client.remove_acl(path)
+        else:
+            fields: list[Any] = [f"access:{entry}".split(":")[-4:] for entry in value.split(",")]
+            self.client.set_acl(path, [AclEntry(kind, scope, bits, name or None) for scope, kind, name, bits in fields])
 
     def web_addresses(self) -> list[str]:
         """Return the host and port of the HTTP server of each NameNode, according to the configuration."""

@@ -22,8 +22,9 @@ import msgspec
 from jobrunner.data.storage import capabilities
 from jobrunner.data.storage.client_cache import refresh
 from jobrunner.data.storage.filesystem import open_filesystem, stat_info
+from jobrunner.data.storage.hdfs import RENAME_SCHEMES, close_to_readers
 from jobrunner.data.storage.object_store import ManifestStore, retry_call, to_os_error
-from jobrunner.data.storage.permissions import make_output_directories
+from jobrunner.data.storage.permissions import make_output_directories, make_working_directory
 from jobrunner.data.storage.urls import is_local, is_object_store, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress
@@ -103,8 +104,8 @@ class WorkStore:
         """Write a file durably, in the directory of an existing lineage."""
         raise NotImplementedError
 
-    def create(self, lineage: str) -> None:
-        """Create a lineage's directory, unless it exists."""
+    def create(self, lineage: str, output: str = "") -> None:
+        """Create a lineage's directory, unless it exists. It is closed to those who cannot write it, or `output`."""
         raise NotImplementedError
 
     def written_ms(self, lineage: str) -> int:
@@ -175,8 +176,9 @@ class DirectoryStore(WorkStore):
                 raise
             RealFileSystem(waits=False).sync_dir(os.path.dirname(path))
 
-    def create(self, lineage: str) -> None:
-        make_output_directories(os.path.join(self.url, lineage))
+    def create(self, lineage: str, output: str = "") -> None:
+        make_output_directories(self.url)
+        make_working_directory(os.path.join(self.url, lineage), output)
 
     def check_origin(self, lineage: str) -> None:
         directory = os.path.join(self.url, lineage)
@@ -262,11 +264,13 @@ class RemoteStore(WorkStore):
                     sink.write(memoryview(chunk))
                 sink.sync()
 
-    def create(self, lineage: str) -> None:
+    def create(self, lineage: str, output: str = "") -> None:
         # Object stores have no directories, and `makedirs` would create a bucket.
         if not is_object_store(self.url):
             with self._locate(lineage) as (filesystem, path):
                 retry_call(filesystem, path, lambda: filesystem.makedirs(path, exist_ok=True))
+        if scheme_of(self.url) in RENAME_SCHEMES:
+            close_to_readers(f"{self.url}/{lineage}")
 
     def written_ms(self, lineage: str) -> int:
         with self._locate(lineage) as (filesystem, path):
@@ -353,8 +357,8 @@ class SignedStore(WorkStore):
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         self._store.write(name, self._signed_pages(name, chunks))
 
-    def create(self, lineage: str) -> None:
-        self._store.create(lineage)
+    def create(self, lineage: str, output: str = "") -> None:
+        self._store.create(lineage, output)
 
     def written_ms(self, lineage: str) -> int:
         return self._store.written_ms(lineage)

@@ -684,12 +684,25 @@ def uptime() -> float:
 
 def has_acl(path: str) -> bool:
     """Return whether a file has a POSIX access control list, or a default one for its entries."""
-    if not LINUX:
-        return False
-    for name in ("system.posix_acl_access", "system.posix_acl_default"):
+    return bool(read_acl(path, "access") or read_acl(path, "default"))
+
+
+def read_acl(file: str | int, kind: str) -> bytes:
+    """Return a file's POSIX access control list of the kind "access" or "default", as Linux stores it, or b""."""
+    if LINUX:
         with contextlib.suppress(OSError):
-            return bool(os.getxattr(path, name))
-    return False
+            return os.getxattr(file, f"system.posix_acl_{kind}")
+    return b""
+
+
+def write_acl(file: int, kind: str, acl: bytes) -> None:
+    """Give a file a result of `read_acl`. Raises OSError."""
+    if acl == read_acl(file, kind):
+        return
+    if acl:
+        os.setxattr(file, f"system.posix_acl_{kind}", acl)
+    else:
+        os.removexattr(file, f"system.posix_acl_{kind}")
 
 
 def sync_data(fd: int) -> None:

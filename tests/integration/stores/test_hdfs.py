@@ -27,6 +27,8 @@ from jobrunner.data.storage.filesystem import open_filesystem, open_input, stat_
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames, rename_and_check
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.locations import locate_files
+from jobrunner.data.storage.protection import Protection
+from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import CommitRefused, RequestRefused, SpecError, StagingGone
@@ -407,3 +409,21 @@ def test_client_outlives_the_cache_that_a_fork_clears() -> None:
     native_hdfs.NativeHdfs.clear_instance_cache()
     gc.collect()
     assert client() is not None
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_replaced_output_keeps_its_protection(hdfs: MiniHdfs, scheme: str) -> None:
+    url = f"{hdfs.urls[scheme]}/protected-{scheme}/out"
+    job = Job(map=lambda item: [(item, 1)])
+    job.run(items=["a"], output=url, inline=True)
+    tree, path = open_tree(url)
+    closed = Protection(0o40750, "", "payroll", b"user:ann:r-x,group::---")
+    tree.protect(path, closed)
+    tree.protect(f"{path}/_SUCCESS", Protection(0o100600, "", "payroll"))
+
+    job.run(items=["b"], output=url, mode="overwrite", inline=True)
+    assert tree.protection(path) == closed
+    assert {getattr(tree.protection(f"{path}/{name}"), "mode", 0) for name in tree.list(path)} == {0o100600}
+
+    checkpoint_store(f"{url}-work").create("lineage")
+    assert getattr(tree.protection(f"{path}-work/_finished/lineage"), "mode", 0) == 0o40700

@@ -122,6 +122,9 @@ class CommitDisk:
 
     claim = mkdir
 
+    def protection(self, path: str) -> None:
+        return None
+
     def make_parents(self, path: str) -> None:
         make_parents(self, path, self.list)
 

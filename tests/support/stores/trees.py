@@ -29,6 +29,9 @@ class FakeTree:
         data = self.entries[path.rstrip("/")]
         return FileStatus(len(data or b""), data is None)
 
+    def protection(self, path: str) -> None:
+        return None
+
     def names(self, path: str) -> list[str]:
         if path not in self.entries:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)

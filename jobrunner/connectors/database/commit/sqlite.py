@@ -30,7 +30,7 @@ from jobrunner.connectors.database.commit.session import (
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn
 from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.filesystem import is_directory, stat_input
-from jobrunner.data.storage.permissions import make_output_directory
+from jobrunner.data.storage.permissions import make_working_directory
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -214,10 +214,10 @@ class DirectoryStaging:
 
     def __init__(self, address: DatabaseAddress, job: JobId) -> None:
         self.location = address.path + _STAGING_INFIX + job
+        self._database = address.path
 
     def create(self) -> None:
-        with contextlib.suppress(FileExistsError):
-            make_output_directory(self.location)
+        make_working_directory(self.location, self._database)
 
     def exists(self) -> bool:
         return is_directory(self.location)

@@ -294,7 +294,7 @@ class Resumption:
     def _begin_checkpoint(self, plan: JobPlan) -> None:
         store = checkpoint_store(self._checkpoint, self._key)
         try:
-            store.create(self._lineage)
+            store.create(self._lineage, plan.output.url)
             store.write(f"{self._lineage}/{self._run}.run{JOURNAL}", [encode_records(run_of(plan))])
         except OSError as error:
             reason = shown_url(error.strerror or str(error))
