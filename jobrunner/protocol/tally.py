@@ -4,7 +4,8 @@ A *provisional error* is a mistake that no single task can prove, such as a fiel
 has. Any task may report one, under a key. Another task *dismisses* that key if its own records disprove the error. That
 task must be in the same stage, upstream, or in a *parallel* one: neither upstream nor downstream, like another branch
 of a union. Once all these stages are complete, a provisional error that was not dismissed fails the job. Tasks may also
-dismiss warnings. If a limit has left input unread, a missing field cannot be proven, and becomes a warning.
+dismiss warnings. If a limit has left input unread, a missing field cannot be proven, and becomes a warning,
+unless the records have a similar name.
 
 A function's error rate is also checked only once these stages are complete, because a function in the branches of a
 union runs in several parallel stages.
@@ -27,7 +28,7 @@ from jobrunner.protocol.client import EdgeKind, OutputTotals, StageSpec, SubmitJ
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
-from jobrunner.support.error_text import NO_SUCH_FIELD, counted
+from jobrunner.support.error_text import MISSPELLED, NO_SUCH_FIELD, counted
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
     FILTERED,
@@ -346,7 +347,7 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
         for name, downstream in _complete_with_parallel(reporting, parents, complete):
             for key, message in sorted(self.stages[name].provisional_errors.items(), key=itemgetter(1), reverse=True):
-                may_come_later = name in cut_short and NO_SUCH_FIELD in message
+                may_come_later = name in cut_short and NO_SUCH_FIELD in message and MISSPELLED not in message
                 if not (may_come_later or dismissing[key] & ~downstream):
                     return name, message
         return None

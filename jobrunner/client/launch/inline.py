@@ -249,9 +249,9 @@ def plan_in_process(
 ) -> BuiltJob:
     """Plan the same tasks as a real run, but without keeping finished work. A `target` replaces the output."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
-    with unless_repeated(request, settings):
+    with unless_repeated(request, settings) as keyed:
         return prepare(
-            request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target, is_inline=True
+            keyed, settings, slots=lambda: slots, one_host=True, in_place=True, target=target, is_inline=True
         )
 
 

@@ -50,8 +50,8 @@ _IS_COMMITTED = "is_committed"
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     stores = partial(_cached_work, settings)
-    with unless_repeated(request, settings):
-        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, stores=stores)
+    with unless_repeated(request, settings) as keyed:
+        built = prepare(keyed, settings, slots=lambda: slots * workers, one_host=True, in_place=True, stores=stores)
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
 
@@ -61,10 +61,8 @@ def prepare_on_ray(request: JobRequest, settings: Settings, cluster: "EmbeddedCl
     assert cluster.ray_workers is not None
     slots = cluster.ray_workers.scaler.planned_slots()
     stores = partial(_work_on_ray, cluster)
-    with unless_repeated(request, settings):
-        return prepare(
-            request, settings, slots=lambda: slots.count, spans_hosts=lambda: slots.spans_hosts, stores=stores
-        )
+    with unless_repeated(request, settings) as keyed:
+        return prepare(keyed, settings, slots=lambda: slots.count, spans_hosts=lambda: slots.spans_hosts, stores=stores)
 
 
 def _work_on_ray(cluster: "EmbeddedCluster", user: str, output: str) -> ClusterStores:

@@ -16,6 +16,7 @@ from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.output_check import sentinel
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
+from jobrunner.client.submission.work_digests import with_work
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.shipping.packing.hash_calls import warn_of_other_hash_seed
@@ -75,6 +76,7 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> "tuple[JobHan
 
     warn_of_other_hash_seed(request.graph)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
+    request = with_work(request)
     if running := _find_running(cluster, request):
         return running, None
 
@@ -104,7 +106,7 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> "tuple[JobHan
 
 
 def _find_running(cluster: RemoteCluster, request: JobRequest) -> JobHandle | None:
-    """Return the unfinished run of the same job: one with this `job_id`, input, parameters and output."""
+    """Return the unfinished run of the same job: one with this `job_id`, input, parameters, work and output."""
     if request.key is None:
         return None
     query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)

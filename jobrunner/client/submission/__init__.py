@@ -11,6 +11,8 @@ repeats, incremental          the options `job_id` and `incremental`, which may 
 file_changes, fingerprints    which files `incremental` takes as new, renamed or changed
 source_tables                 what `incremental` reads from Delta and Iceberg tables
 job_keys, idle_runs           how a repeated job is recognized; the result of a run with nothing to do
+work_digests                  the items, filters and file versions that a repeated job must share
+misspelled_params             parameters that are set under another name than the code reads
 stored_listing                moves a long list of files out of the plan
 leftovers                     clean up after killed runs
 planning_lock                 one thread at a time plans a job or runs it inline

@@ -42,9 +42,10 @@ from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_sn
 from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
 from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
 from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, as_parquet, table_errors
-from jobrunner.data.formats.source_kinds import shows_file_names
+from jobrunner.data.formats.source_kinds import listing_options
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.globs import ListingOptions
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory
 from jobrunner.engine.graph.stages import JobGraph, Source, per_run_error
@@ -75,14 +76,14 @@ class _ListingArguments(msgspec.Struct, frozen=True):
     """The arguments of a listing. Sources with equal arguments share one listing."""
 
     urls: tuple[str, ...]
-    as_records: bool  # True if the job sees the files' names, and not only their contents.
+    options: ListingOptions
 
     @classmethod
     def of(cls, source: Source) -> "_ListingArguments":
-        return cls(parse_urls("input", source.urls), shows_file_names(source.format))
+        return cls(parse_urls("input", source.urls), listing_options(source.format))
 
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
-        listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
+        listing = list_inputs(self.urls, self.options, may_be_empty=True)
         checked = check_directories(listing, refuses=settings.input.directory_checks == "fail", warns=warns)
         return Listing(checked.files, listing.directories, missing=listing.missing, links=listing.links)
 
@@ -171,7 +172,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         loaded = read_loaded_files(address, snapshot)
     with table_errors("read", address):
         if snapshot and loaded.commit and as_parquet(snapshot).was_rolled_back(*loaded.commit):
-            logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
+            _refuse_restored(graph, address)
 
     changes = _compare(file_sources, listings, loaded.entries(), address)
 
@@ -219,6 +220,15 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         # Empty files give no schema for a new table; a later run records them.
         raise _nothing_new(request, snapshot)
     return replace(request, graph=graph, new_files=new_files)
+
+
+def _refuse_restored(graph: JobGraph, address: TableAddress) -> None:
+    """Raise SpecError unless the user has chosen to do without the rows that a restore has removed."""
+    problem = f"{address} was restored, but the rows of undone runs still count as loaded; {_RELOAD}"
+    loads = (source.incremental for source in graph.sources if source.incremental and not source.is_for_checks)
+    if any(options.on_changed != "skip" for options in loads):
+        raise SpecError(f"{problem}; to go on without them, pass {option('on_changed', 'skip')} until a run commits")
+    logger.warning("%s", problem)
 
 
 def _record_without_rows(job: TableJob, new_files: NewFiles) -> None:

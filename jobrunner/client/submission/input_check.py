@@ -508,9 +508,21 @@ def _check_unfinished(directory: InputDirectory, names: Sequence[str], markers: 
         yield finding(copy, is_certain=True, fix="delete that file")
     elif directory.pattern and (copy := min(filter(_PARTIAL_COPY.search, names), default=None)):
         yield finding(copy, is_certain=False, fix="delete that file")
-    if copy := min(filter(_POSSIBLE_COPY.search, visible), default=None):
-        yield finding(copy, is_certain=False, fix="delete that file if a transfer has left it")
+    copies = list(filter(_POSSIBLE_COPY.search, visible))
+    if copy := min(_certain_copies(copies, names), default=None):
+        yield finding(copy, is_certain=True, fix="delete that file")
+    elif copies:
+        yield finding(min(copies), is_certain=False, fix="delete that file if a transfer has left it")
     yield from _check_shards(directory, visible)
+
+
+def _certain_copies(copies: Sequence[str], names: Sequence[str]) -> Iterator[str]:
+    """Yield those of the possible `copies` that lie beside their original. A rotated log may end in any number."""
+    originals = set(names) if copies else set()
+    for copy in copies:
+        original, _, suffix = copy.rpartition(".")
+        if original in originals and not suffix.isdecimal():
+            yield copy
 
 
 def _check_shards(directory: InputDirectory, names: Sequence[str]) -> Iterator[_Finding]:

@@ -10,7 +10,7 @@ from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.trial import trial_division
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.read_context import with_planning
-from jobrunner.data.formats.source_kinds import scan_listing_of, shows_file_names
+from jobrunner.data.formats.source_kinds import listing_options, scan_listing_of
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.planner.build import logged_bytes_max
 from jobrunner.engine.planner.file_cuts import read_context
@@ -71,7 +71,7 @@ def _list_input(
     from jobrunner.data.storage.listing import list_sources
 
     sources = request.graph.sources
-    sources_with_file_names = {index for index, source in enumerate(sources) if shows_file_names(source.format)}
+    options = {index: listing_options(source.format) for index, source in enumerate(sources)}
     file_urls = _file_urls(request)
 
     prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
@@ -91,7 +91,7 @@ def _list_input(
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
     stored_pipes = {url: store_pipe(url, spools) for url in pipes}
 
-    listing = list_sources(file_urls, record_sources=sources_with_file_names, stored=stored_pipes)
+    listing = list_sources(file_urls, options, stored=stored_pipes)
     listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
 

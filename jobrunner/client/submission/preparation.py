@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.submission.input_division import divide_input
+from jobrunner.client.submission.misspelled_params import refuse_misspelled_params
 from jobrunner.client.submission.output_check import check_output
 from jobrunner.client.submission.output_choice import checked_as_load
 from jobrunner.client.submission.pipes import pipe_name
@@ -108,6 +109,7 @@ def prepare(
         code = ShippedCode(bundle=b"", spools=spools, snapshot=snapshot)
     else:
         snapshot = snapshot or take_snapshot()
+        refuse_misspelled_params(request.params, snapshot.functions())
         code = _pack_code(request, settings, snapshot, spools, resumption, in_place=in_place)
         # The next run must draw other numbers. Inline tasks start from the present state, so they do this themselves.
         if not is_inline:

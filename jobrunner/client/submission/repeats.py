@@ -15,8 +15,9 @@ from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.job_keys import has_params_of
 from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.client.submission.planning_lock import planning_lock
+from jobrunner.client.submission.work_digests import with_work
 from jobrunner.data.formats.inputs import FileInputFormat
-from jobrunner.data.formats.source_kinds import shows_file_names
+from jobrunner.data.formats.source_kinds import listing_options
 from jobrunner.data.storage.filesystem import preload, storage_errors
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.planning_cache import clear_planning_cache, planning_cache_scope
@@ -35,11 +36,11 @@ logger = logging.getLogger(__name__)
 @contextmanager
 def unless_repeated(
     request: JobRequest, settings: Settings, is_active: Callable[[JobId], bool] = lambda job: False
-) -> Iterator[None]:
+) -> Iterator[JobRequest]:
     """Finish or delete what earlier runs have left at the output, and enter the block that plans the job.
 
-    Raises IdleRun if the job's key is committed, and SpecError if a different job has committed it. The files of
-    jobs for which `is_active` is true are left alone.
+    The block gets the request with its complete key. Raises IdleRun if that key is committed, and SpecError if a
+    different job has committed it. The files of jobs for which `is_active` is true are left alone.
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
 
@@ -48,9 +49,10 @@ def unless_repeated(
         if commit is None and is_object_store(request.output) and not request.graph.is_incremental:
             _prefetch_for_planning(request, settings, prefetch_calls)
         clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
+        request = with_work(request)
         _raise_if_committed(request, commit)
         try:
-            yield
+            yield request
         except (SpecError, IdleRun):
             # Another run may have committed meanwhile, and so created the output.
             clear_planning_cache()
@@ -67,7 +69,7 @@ def _prefetch_for_planning(request: JobRequest, settings: Settings, stack: ExitS
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
             # Do not wait for this call on exit, so that a slow listing cannot delay an error.
-            BackgroundCall(partial(list_inputs, urls, as_records=shows_file_names(format)))
+            BackgroundCall(partial(list_inputs, urls, listing_options(format)))
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:
@@ -102,6 +104,8 @@ def _raise_if_committed(request: JobRequest, commit: Commit | None) -> None:
                 ". If jobrunner 0.1.0 ran that job, it may be the same: a large set of its params cannot be compared"
             )
         raise SpecError(f"{committed} with other parameters, or another limit; {advice}")
-    if key.code != earlier_key.code:
+    if difference := key.other_work_than(earlier_key):
+        raise SpecError(f"{committed} with {difference}; {advice}")
+    if key.code_digest != earlier_key.code_digest:
         logger.warning("job_id %r was committed with other code; the current code has not run", key.text)
     raise IdleRun(request, as_repeat(report))

@@ -34,6 +34,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
         missing_tables: The tables of `skip_existing` that did not exist when an earlier job looked for them.
         relations: For a database, its URL if that is known, and the SQL of the table or query.
         owners: The objects whose deletion deletes temporary files that the job reads.
+        earlier_files: The `files` of the jobs that have stored the input with `materialize`.
+        values: The rest on which runs with the same `job_id` must agree, such as the items of each source.
     """
 
     identity: tuple[str, ...] = ()
@@ -44,6 +46,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     missing_tables: tuple[VersionedTable, ...] = ()
     relations: tuple[tuple[str | None, str], ...] = ()
     owners: tuple[object, ...] = ()
+    earlier_files: tuple[str, ...] = ()
+    values: tuple[Iterable[object], ...] = ()
 
     def latest_versions(self) -> list[TableVersion]:
         """Return the current versions of those `tables` that exist. Raises SpecError."""

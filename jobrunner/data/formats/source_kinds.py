@@ -5,7 +5,9 @@ from typing import TYPE_CHECKING
 
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import DataSource, FileInputFormat, FileSource, InputFormat, has_own_schema
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.read_context import ScanWork
+from jobrunner.data.storage.globs import ListingOptions
 
 if TYPE_CHECKING:
     from jobrunner.data.storage.listing import Listing
@@ -15,6 +17,14 @@ class MemorySource(DataSource):
     """Records in the submitter. It gives as many splits as requested, which contain the records."""
 
     pins_versions = True
+
+    def __init__(self, format: InputFormat, records: Iterable[object]) -> None:
+        """`records` stand for the records when runs are compared. They may be iterated several times."""
+        super().__init__(format)
+        self.records = records
+
+    def provenance(self, urls: Sequence[str]) -> Provenance:
+        return Provenance(identity=tuple(urls), values=(self.records,))
 
 
 class QuerySource(DataSource):
@@ -60,6 +70,7 @@ def may_know_columns(format: InputFormat) -> bool:
     return type(source).scan is not DataSource.scan or has_own_schema(format)
 
 
-def shows_file_names(format: InputFormat) -> bool:
-    """Return whether user functions see file names. Each link to the same file is then a separate input."""
-    return isinstance(format, Files) or (isinstance(format, FileInputFormat) and format.open_source().chooses_splits)
+def listing_options(format: InputFormat) -> ListingOptions:
+    if isinstance(format, Files):
+        return ListingOptions(as_records=True, reads_underscores=True)
+    return ListingOptions(as_records=isinstance(format, FileInputFormat) and format.open_source().chooses_splits)

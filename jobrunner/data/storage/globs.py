@@ -10,11 +10,28 @@ import glob
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, exists
 
 # A rejected path is neither matched nor searched.
 PathFilter = Callable[[str], bool]
+
+# Hidden names that are known not to hold data.
+NOT_DATA = re.compile(
+    r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_"
+    r"|bad_records$|finished$)"
+)
+
+
+class ListingOptions(NamedTuple):
+    """How the files of one format are listed."""
+
+    as_records: bool = False  # Functions see the files' names, so each symlink counts, and folder markers do not.
+    reads_underscores: bool = False  # A name such as `_DSC1.JPG` is input, unless it is a known marker.
+
+    def hides(self, name: str) -> bool:
+        return is_hidden(name) and (not self.reads_underscores or NOT_DATA.match(name) is not None)
 
 
 def is_hidden(name: str) -> bool:

@@ -4,7 +4,7 @@
     directory  all files below it, sorted by path, except hidden names (starting with `_` or `.`)
     glob       all matches except hidden names, unless the pattern spells out the leading `_` or `.`
 
-As in Spark, a name such as `_day=1` is a partition and is not hidden.
+As in Spark, a name such as `_day=1` is a partition and is not hidden. `ListingOptions` may hide fewer names.
 
 Files are listed in input order, without duplicates. A single SpecError reports all missing or unreadable inputs. The
 listing also includes the directories in and above the input, with their hidden entries, which show whether the files
@@ -19,7 +19,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
@@ -41,7 +41,7 @@ from jobrunner.data.storage.filesystem import (
     stat_input,
     stat_local,
 )
-from jobrunner.data.storage.globs import expand_local, is_hidden
+from jobrunner.data.storage.globs import NOT_DATA, ListingOptions, expand_local, is_hidden
 from jobrunner.data.storage.object_store import Info, find_files, is_denial, retry_call, to_os_error
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.planning_cache import cached_for_planning
@@ -65,11 +65,8 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 _SUCCESS = "_SUCCESS"
 JOBRUNNER_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')  # The start of a _SUCCESS that jobrunner has written.
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
-# Hidden names that are known not to hold data, so skipping them needs no warning.
-_NOT_DATA = re.compile(
-    r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
-)
 PROBLEMS_SHOWN_MAX = 20
+_PLAIN = ListingOptions()
 
 # fsspec omits the server from paths on these stores.
 _SCHEMES_WITH_SERVER = ("hdfs", "webhdfs", *FILE_SERVERS)
@@ -102,7 +99,7 @@ class _ListingNotes(msgspec.Struct):
     problems: list[str] = []
     directories: list[InputDirectory] = []
     named: dict[str, set[str]] = {}  # Explicitly named files, by directory.
-    as_records: bool = False
+    options: ListingOptions = _PLAIN
     may_be_empty: bool = False
     missing: dict[str, str] = {}
     skipped: list[str] = []
@@ -114,11 +111,11 @@ class _ListingNotes(msgspec.Struct):
 
     def is_wanted(self, match: str, pattern: str) -> bool:
         """Return False if a wildcard matched a hidden name, and record that path as skipped if it may hold input."""
-        if _is_visible_match(match, pattern):
+        if _is_visible_match(match, pattern, self.options):
             return True
         name = os.path.basename(match)
         may_match = "." not in name or fnmatchcase(name, os.path.basename(pattern))
-        if may_match and not any(map(_NOT_DATA.match, set(match.split("/")) - set(pattern.split("/")))):
+        if may_match and not any(map(NOT_DATA.match, set(match.split("/")) - set(pattern.split("/")))):
             self.skipped.append(match)
         return False
 
@@ -132,21 +129,21 @@ class _ListingNotes(msgspec.Struct):
 
 
 def list_sources(
-    sources: Sequence[Sequence[str]], record_sources: Container[int] = (), stored: Mapping[str, str] = {}
+    sources: Sequence[Sequence[str]], options: Mapping[int, ListingOptions] = {}, stored: Mapping[str, str] = {}
 ) -> Listing:
     """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
 
-    `record_sources` has the indices of the sources in which each file is one record. See `list_inputs` for `stored`.
+    `options` has those of each source, by its index. See `list_inputs` for `stored`.
     """
     if len(sources) == 1:
-        return list_inputs(sources[0], as_records=0 in record_sources, stored=stored)
+        return list_inputs(sources[0], options.get(0, _PLAIN), stored=stored)
     files: list[InputFile] = []
     directories: list[InputDirectory] = []
     problems: list[str] = []
     skipped: list[str] = []
     for number, inputs in enumerate(sources):
         try:
-            listing = list_inputs(inputs, as_records=number in record_sources, stored=stored)
+            listing = list_inputs(inputs, options.get(number, _PLAIN), stored=stored)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
             directories += (msgspec.structs.replace(directory, source=number) for directory in listing.directories)
             skipped += listing.skipped
@@ -158,24 +155,27 @@ def list_sources(
 
 @refreshing_once()
 def list_inputs(
-    inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}, may_be_empty: bool = False
+    inputs: Sequence[str],
+    options: ListingOptions = _PLAIN,
+    *,
+    stored: Mapping[str, str] = {},
+    may_be_empty: bool = False,
 ) -> Listing:
     """List the files of one source, in the submitter. Raises a single SpecError for all invalid URLs.
 
-    as_records:   Each file is one record, so each symlink counts as a separate file, and folder markers are skipped.
     stored:       Maps each input that is shipped with the job to the name of its blob.
     may_be_empty: An input without files is valid, and the caller must check `Listing.missing`.
     """
-    notes = _ListingNotes(as_records=as_records, may_be_empty=may_be_empty)
+    notes = _ListingNotes(options=options, may_be_empty=may_be_empty)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
 
     def list_remote(text: str) -> tuple[list[InputFile], _ListingNotes]:
-        call = partial(_list_remote, text, as_records=as_records, may_be_empty=may_be_empty)
+        call = partial(_list_remote, text, options=options, may_be_empty=may_be_empty)
         # Bypass the cache: an incremental load lists sources again to find new arrivals.
         if may_be_empty:
             return call()
-        return cached_for_planning((text, as_records), call)
+        return cached_for_planning((text, options), call)
 
     remote_listings = dict(zip(remotes, map_urls(list_remote, remotes, urls=remotes), strict=True))
     for text in inputs:
@@ -195,12 +195,11 @@ def list_inputs(
     for directory in notes.directories:
         # The hidden files of a job's output need no warning.
         if directory.names and _SUCCESS not in directory.names:
-            notes.skipped += (
-                f"{directory.url}/{name}" for name in filter(is_hidden, directory.names) if not _NOT_DATA.match(name)
-            )
+            hidden = filter(options.hides, directory.names)
+            notes.skipped += (f"{directory.url}/{name}" for name in hidden if not NOT_DATA.match(name))
 
     parents = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
-    if as_records:
+    if options.as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
         distinct = _distinct(files)
@@ -352,13 +351,13 @@ def _glob_directories(
     ]
 
 
-def _is_visible_match(match: str, pattern: str) -> bool:
+def _is_visible_match(match: str, pattern: str, options: ListingOptions) -> bool:
     """Return True unless a wildcard matched a hidden name."""
     if "/_" not in f"/{match}" and "/." not in f"/{match}":
         return True
     literal = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
     prefixes = tuple(part[0] for part in pattern.split(os.sep) if glob.has_magic(part) and part[0] in "_.")
-    hidden = (part for part in match.split(os.sep) if is_hidden(part))
+    hidden = (part for part in match.split(os.sep) if options.hides(part))
     return all(part in literal or part.startswith(prefixes) for part in hidden)
 
 
@@ -407,7 +406,8 @@ def _checked_file(real_path: str, link: str, status: os.stat_result, notes: _Lis
     """Yield the file at `real_path`, reached through `link`, or report why it is unreadable."""
     problems = notes.problems
     notes.note_link(real_path, link)
-    if link == real_path or (not notes.as_records and path_columns(link).items() <= path_columns(real_path).items()):
+    adds_columns = link != real_path and not path_columns(link).items() <= path_columns(real_path).items()
+    if link == real_path or not (notes.options.as_records or adds_columns):
         link = ""
     if not is_utf8_encodable(real_path + link):
         invalid = link if is_utf8_encodable(real_path) else real_path
@@ -445,7 +445,7 @@ def _files_below(
         return
 
     notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
-    visible_entries = [entry for entry in entries if not is_hidden(entry.name)]
+    visible_entries = [entry for entry in entries if not notes.options.hides(entry.name)]
     for entry in sorted(visible_entries, key=_path_order):
         if is_cached or entry.is_symlink():
             refresh(entry.path, with_size=True)
@@ -475,12 +475,12 @@ def _path_order(entry: os.DirEntry[str]) -> str:
 
 
 def _list_remote(
-    text: str, file_limit: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
+    text: str, file_limit: int = sys.maxsize, *, options: ListingOptions = _PLAIN, may_be_empty: bool = False
 ) -> tuple[list[InputFile], _ListingNotes]:
     """Return the files of a remote input, sorted by path, and the notes. Listing may stop at `file_limit` files."""
     url = canonical_url(text)
     shown = shown_url(text)
-    notes = _ListingNotes(may_be_empty=may_be_empty)
+    notes = _ListingNotes(options=options, may_be_empty=may_be_empty)
 
     def url_of(path: str) -> str:
         if scheme_of(url) in _SCHEMES_WITH_SERVER:
@@ -502,7 +502,7 @@ def _list_remote(
 
     try:
         refuse_password(url, "input")
-        tree = RemoteTree(url, file_limit)
+        tree = RemoteTree(url, file_limit, options.hides)
         if glob.has_magic(tree.path) and not (tree.may_be_literal() and _is_literal(url)):
             roots = expand(tree.path)
             if not roots:
@@ -531,7 +531,7 @@ def _list_remote(
 
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
     # Hadoop marks a folder with an empty object.
-    if as_records:
+    if options.as_records:
         files = {name: info for name, info in files.items() if info.get("size") or not name.endswith("_$folder$")}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
 

@@ -30,13 +30,14 @@ _EVERY_DIRECTORY = re.compile(r"([^*?\[]+=)?\*+")  # Such as *, ** and day=*.
 class RemoteTree:
     """The directory tree of a URL's store. `path` is the URL's path in it. Propagates the client library's errors.
 
-    Listings may stop once they have `file_limit` files.
+    Listings may stop once they have `file_limit` files. Walks skip the names for which `hides` is true.
     """
 
-    def __init__(self, url: str, file_limit: int = sys.maxsize) -> None:
+    def __init__(self, url: str, file_limit: int = sys.maxsize, hides: Callable[[str], bool] = is_hidden) -> None:
         self.filesystem, self.path = open_filesystem(url)
         self.lists_by_prefix = is_object_store(url)
         self._url = url
+        self._hides = hides
         self._file_limit = file_limit
         self._listed: dict[tuple[str, str], list[Info]] = {}  # Cached listings, by (directory, name prefix).
 
@@ -135,7 +136,7 @@ class RemoteTree:
                     is_itself = info["name"] == directory
                     if not is_itself:
                         directories.setdefault(directory, []).append(_base_name(info))
-                        if is_hidden(_base_name(info)):
+                        if self._hides(_base_name(info)):
                             continue
                     if info["type"] != "directory":
                         files[info["name"]] = info
@@ -169,8 +170,8 @@ class RemoteTree:
         entries = [self.filesystem.info(path or "/")]
         hidden = []
         if entries[0]["type"] == "directory":
-            hidden = [entry for entry in self._ls(path) if is_hidden(_base_name(entry))]
-            visible = (entry for entry in self._ls(path) if not is_hidden(_base_name(entry)))
+            hidden = [entry for entry in self._ls(path) if self._hides(_base_name(entry))]
+            visible = (entry for entry in self._ls(path) if not self._hides(_base_name(entry)))
             entries = [self.filesystem.info(entry["name"]) if entry["type"] == "link" else entry for entry in visible]
         for entry in entries:
             # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.

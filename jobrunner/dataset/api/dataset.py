@@ -53,11 +53,11 @@ from jobrunner.dataset.plan.graph import (
     Node,
     Projection,
     call_site,
-    only_filters_or_projects,
     parse_key,
     summary,
 )
 from jobrunner.dataset.plan.schemas import resolve
+from jobrunner.dataset.plan.sorted_limits import in_sorted_order
 from jobrunner.engine.functions.aggregate import Aggregate, check_aggregate
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import WindowReducer
@@ -157,7 +157,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     def _repr_html_(self) -> str:
         """Render the schema and the plan for a notebook, and the first rows if they are cheap to compute."""
-        return results.notebook_html(self._node, self._limit_node(results.PREVIEW_ROWS))
+        return results.notebook_html(self._node, self._limit_node(results.PREVIEW_ROWS, is_preview=True))
 
     @property
     @public_call
@@ -720,7 +720,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """Return a dataset without the records whose key is in a table, as an anti join does.
 
         A job that appends or merges into that table then processes only new records and those that have failed. If the
-        table does not exist when the job runs, no record is dropped, and a warning says so.
+        table does not exist when the job runs, no record is dropped, and a write to any other output is refused.
 
         Such a write accepts only the steps that an incremental load does, and `limit`. It cannot overwrite the table.
 
@@ -847,14 +847,14 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         _check_count("the argument of limit()", n, minimum=0)
         _check_count("offset=", offset, minimum=0)
-        _warn_of_lost_order(self._node)
         return new_dataset(self._limit_node(min(n, sys.maxsize - offset), offset))
 
-    def _limit_node(self, n: int, offset: int = 0) -> nodes.LimitNode:
+    def _limit_node(self, n: int, offset: int = 0, *, is_preview: bool = False) -> nodes.LimitNode:
         arguments = str(n)
         if offset:
             arguments += f", offset={offset}"
-        return nodes.LimitNode(call_site("limit", arguments), (self._node,), n, offset)
+        rows = in_sorted_order(self._node, is_preview=is_preview)
+        return nodes.LimitNode(call_site("limit", arguments), (rows,), n, offset)
 
     def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
         """Return a dataset that keeps each record with the probability `fraction`, from 0 to 1.
@@ -1022,7 +1022,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
                 1      2
         """
         _check_count("the argument of show()", n, minimum=0)
-        self._runs.show(self._limit_node(n), options)
+        self._runs.show(self._limit_node(n, is_preview=True), options)
 
     def to_arrow(self, **options: Unpack[CollectOptions]) -> "pa.Table":
         """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory.
@@ -1557,21 +1557,6 @@ _new_grouped_dataset = private_constructor(GroupedDataset, GroupedDataset._initi
 def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:
     names = (short_name(function) for expression in expressions for function in functions_in(expression))
     return call_site(method, arguments, next(names, ""))
-
-
-def _warn_of_lost_order(node: Node) -> None:
-    """Warn of a limit after `sort().distinct()`, which in pandas would give the first rows of the sort."""
-
-    def last_reordering(step: Node) -> Node:
-        while only_filters_or_projects(step):
-            (step,) = step.inputs
-        return step
-
-    distinct = last_reordering(node)
-    if distinct.call.method == "distinct" and last_reordering(distinct.inputs[0]).call.method == "sort":
-        logger.warning(
-            "%s orders the rows by its own key; to limit them in the earlier order, sort() again", distinct.call
-        )
 
 
 def _parse_directions(method: str, descending: object, key: Key) -> Directions:

@@ -63,7 +63,7 @@ from jobrunner.dataset.plan.nodes import (
 )
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.graph.stages import graph_of
+from jobrunner.engine.graph.stages import JobGraph, graph_of
 from jobrunner.engine.shipping.loading.importing import is_worker_importing
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.default_options import configured_options, with_defaults
@@ -275,6 +275,7 @@ class Runs:
                     compiled = compile_plan(plan, "rows", _lossless_format(plan), is_ordered=True)
                 else:
                     compiled = compile_plan(plan, "encoded", "lines", is_ordered=True)
+                _refuse_lost_records(compiled.graph, options)
                 origin = _origin_of(self._node, compiled, options)
 
             query = self._run_job(compiled, options, cleanup.enter_context(_with_output(options)))
@@ -373,6 +374,16 @@ def _lossless_format(plan: ResolvedPlan) -> Arrow:
     return Arrow() if schema is None or Arrow().stored_schema(schema) == schema else ArrowStream()
 
 
+def _refuse_lost_records(graph: JobGraph, options: CollectOptions) -> None:
+    """Raise SpecError if `Runs.materialize` would keep bad records only among its temporary files."""
+    default = checked_settings(options.get("settings")).input.bad_records
+    if not options.get("output") and (graph.keeps_bad_records or graph.keeps_unreadable_records(default)):
+        raise SpecError(
+            'materialize() would delete the records of on_error="keep" with its temporary files; pass it output= to '
+            'keep them there, or use on_error="skip"'
+        )
+
+
 def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> Provenance:
     """Return what later writes must know about the input of `Runs.materialize`. Call it before the job runs."""
     # Unlike the stages, the plan has the table of a `skip_existing` whether or not that exists.
@@ -393,6 +404,8 @@ def _origin_of(root: Node, compiled: CompiledPlan, options: CollectOptions) -> P
         snapshots=tuple(by_version.values()),
         unknown_versions=scanned.unknown_versions,
         missing_tables=(*planned.missing_tables, *missing_tables),
+        earlier_files=(*planned.earlier_files, *planned.files),
+        values=planned.values,
     )
 
 

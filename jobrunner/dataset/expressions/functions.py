@@ -43,7 +43,7 @@ from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
 from jobrunner.dataset.expressions.tree import POLARS, Call, Expression, FunctionCall, Literal, walk
 from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
 from jobrunner.engine.functions.user_function import prepare_callable
-from jobrunner.support.error_text import NO_SUCH_FIELD, first_few
+from jobrunner.support.error_text import MISSPELLED, describe_missing_field, first_few
 from jobrunner.support.system.imports import pc
 
 _SHOWN_NAMES = 20
@@ -158,8 +158,8 @@ def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.
     if len(array):
         try:
             if field not in names:
-                message = f"{invocation.call}: {NO_SUCH_FIELD} {field!r}"
-                fail_provisionally(key, message, f"; {suggest_names(field, names)}")
+                message = f"{invocation.call}: {describe_missing_field(field, names)}"
+                fail_provisionally(key, message, "" if MISSPELLED in message else f"; {suggest_names(field, names)}")
                 return pa.nulls(len(array))
 
             # The field exists, so cancel the error that any task reports for other batches.

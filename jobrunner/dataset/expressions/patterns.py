@@ -6,6 +6,7 @@ So a class lists only those of its ranges of code points from which the batch ha
 
 import re
 import sys
+import warnings
 from contextlib import suppress
 from functools import cache
 
@@ -13,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import binary_contents, text_column
-from jobrunner.dataset.expressions.arrays import Numbers
-from jobrunner.engine.functions.context import OutsideTask, task
+from jobrunner.dataset.expressions.arrays import Numbers, is_true
+from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.support.system.imports import pc
 
 # Quoted text, an escape, a class of characters, the start of a group, or any other character.
@@ -42,18 +43,14 @@ _UNICODE_CLASSES = {
 
 
 def with_unicode_classes(pattern: str, strings: pa.Array) -> str:
-    r"""Translate a valid pattern for use on these strings only. In a task, warn of `\b` if they are not ASCII."""
+    r"""Translate a valid pattern for use on these strings only. Raises NoResult if `\b` would misread one."""
     if not re.search(r"\\[wdsb]", pattern, re.IGNORECASE):
         return pattern
 
     tokens = PATTERN_TOKEN.findall(pattern)
     code_points = _non_ascii_code_points(strings)
     if len(code_points) and (r"\b" in tokens or r"\B" in tokens):
-        with suppress(OutsideTask):
-            task().warnings.add(
-                rf"in the pattern {pattern:.60}, \b and \B know only ASCII letters, but the text is not ASCII; "
-                r"write (?:^|\W) and (?:\W|$), or use a Polars expression"
-            )
+        _check_word_boundaries(tokens, strings, code_points)
 
     def translate(token: str) -> str:
         if token in _ASCII_RANGES:
@@ -63,6 +60,29 @@ def with_unicode_classes(pattern: str, strings: pa.Array) -> str:
         return token
 
     return "".join(map(translate, tokens))
+
+
+def _check_word_boundaries(tokens: list[str], strings: pa.Array, code_points: Numbers) -> None:
+    r"""Raise NoResult for a string in which the matches depend on the fact that RE2's `\b` knows only ASCII letters."""
+    letters = _ranges(r"\w", code_points).removeprefix(_ASCII_RANGES[r"\w"])
+    if not letters:
+        return
+
+    # Python's own patterns have both kinds of boundary. If it lacks some of the syntax, every such string is suspect.
+    variants = []
+    with suppress(re.error, Warning), warnings.catch_warnings(action="error"):
+        in_ascii = [f"(?a:{token})" if token in (r"\b", r"\B") else token for token in tokens]
+        variants = [re.compile("".join(each)) for each in (tokens, in_ascii)]
+
+    for row in np.flatnonzero(is_true(pc.match_substring_regex(strings, f"[{letters}]"))):
+        text = strings[row].as_py()
+        matches = [[match.span() for match in variant.finditer(text)] for variant in variants]
+        if not matches or matches[0] != matches[1]:
+            raise NoResult(
+                int(row),
+                r"\b and \B know only ASCII letters, but this text has others; write (?:^|\W) and (?:\W|$), or use a "
+                "Polars expression",
+            )
 
 
 def _non_ascii_code_points(strings: pa.Array) -> Numbers:

@@ -6,9 +6,9 @@ incremental source are new, and those files determine the columns, the join stra
 
 import dataclasses
 import hashlib
-import logging
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -30,7 +30,7 @@ from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.loads.destination import checked_columns, extended_columns, resolve_for_destination
-from jobrunner.dataset.loads.existing_rows import without_missing_tables, without_skipping
+from jobrunner.dataset.loads.existing_rows import refuse_missing_tables, without_missing_tables, without_skipping
 from jobrunner.dataset.loads.incremental import (
     failed_rows_return,
     new_key,
@@ -41,8 +41,10 @@ from jobrunner.dataset.loads.incremental import (
     skips_of_output,
 )
 from jobrunner.dataset.loads.new_files import refuse_joins, refuse_limits, row_conditions
+from jobrunner.dataset.loads.partition_filters import with_partition_filters
 from jobrunner.dataset.lowering.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.plan import nodes
+from jobrunner.dataset.plan.filter_digests import filter_digests
 from jobrunner.dataset.plan.graph import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.plan.nodes import output_of, provenance_of, reads_of, whole_plan, with_reads
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve, schemas_without_new_rows
@@ -53,8 +55,6 @@ from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InferredTypes, InputFile
-
-logger = logging.getLogger(__name__)
 
 
 class _UncompiledFunction(msgspec.Struct, frozen=True):
@@ -110,6 +110,7 @@ class DeferredPlan:
             format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(whole), logical_plan=self)
+        graph = replace(graph, dataset_filters=partial(filter_digests, self._root))
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
     def _with_submitted_sources(self, graph: JobGraph) -> Node:
@@ -132,8 +133,10 @@ class DeferredPlan:
         submitted = self._with_submitted_sources(graph)
         root = whole_plan(submitted)
         output = output_of(root)
+        own_skips = skips_of_output(output, is_output)
+        refuse_missing_tables(output, own_skips)
         # With the mode "error", there is no second run.
-        skips = [] if mode == "error" else skips_of_output(output, is_output)
+        skips = [] if mode == "error" else own_skips
         if not skips and not graph.is_incremental:
             return graph
 
@@ -170,7 +173,10 @@ class DeferredPlan:
                 read_options = _with_matching_files(source, node, conditions_with_checks[node], settings).incremental
                 assert read_options is not None
                 source = replace(source, incremental=replace(read_options, read_files=read_options.files))
-            return source if source.is_for_checks else _with_matching_files(source, node, conditions[node], settings)
+            if source.is_for_checks:
+                return source
+            source = with_partition_filters(source, conditions[node])
+            return _with_matching_files(source, node, conditions[node], settings)
 
         return graph.with_sources(change)
 
@@ -280,17 +286,8 @@ def _skipped_versions(node: Node) -> int:
 
 def _with_matching_files(source: Source, node: nodes.ReadNode, condition: Expression, settings: Settings) -> Source:
     incremental = source.incremental
-    names = set(columns_in(condition))
     if incremental is None:
         return source
-    for table in incremental.tables:
-        if table.scan.files and (filtered_columns := names.intersection(table.partition_columns)):
-            logger.warning(
-                "incremental: %s is filtered by its partition column %s; the rejected rows count as loaded too, so no "
-                "later run into this output will read them",
-                table.address,
-                min(filtered_columns),
-            )
     files = _matching_files(node, incremental.files, condition, settings)
     return replace(source, incremental=replace(incremental, files=files))
 

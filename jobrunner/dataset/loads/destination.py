@@ -28,6 +28,7 @@ from jobrunner.data.formats.file_checks import sample_of
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat, merge_rule_of
 from jobrunner.data.formats.read_context import ExpectedColumns, ignore_record
@@ -139,7 +140,8 @@ def _with_expected_columns(
             )
 
         if isinstance(source, BuiltInJsonSource):
-            _check_absent_fields(node, source, expected, checked_settings(settings))
+            absent = _check_absent_fields(node, source, expected, checked_settings(settings), rule)
+            node = replace(node, absent_fields=absent)
             format = _with_path_types(node, source, expected)
         elif isinstance(source, BuiltInCsvSource) and not isinstance(table, DatabaseFormat):
             format = with_hints(
@@ -256,11 +258,18 @@ def _with_path_types(node: nodes.ReadNode, source: BuiltInJsonSource, expected: 
 
 
 def _check_absent_fields(
-    node: nodes.ReadNode, source: BuiltInJsonSource, expected: ExpectedColumns, settings: Settings
-) -> None:
-    """Raise SpecError if no new record has a deciding field, and warn of other fields that the first ones lack."""
+    node: nodes.ReadNode,
+    source: BuiltInJsonSource,
+    expected: ExpectedColumns,
+    settings: Settings,
+    rule: MergeRule | None,
+) -> tuple[str, ...]:
+    """Raise SpecError if no new record has a deciding field, and warn of other fields that the first ones lack.
+
+    For a merge, return those of the other fields that no record has, and that no option declares.
+    """
     if not node.incremental or not (files := node.incremental.files):
-        return
+        return ()
 
     context = replace(local_context(settings.input), skip_record=ignore_record)
     url = shown_url(parse_urls("input", node.source.urls)[0])
@@ -269,10 +278,15 @@ def _check_absent_fields(
 
     names = set() if source.format.schema is not None else {*expected.optional, *source.declared_types()}
     blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
-    for name in source.absent_fields(
-        sample_of(files), names - expected.deciding, context, blocks_per_file=blocks_per_file
-    ):
+    absent = source.absent_fields(sample_of(files), names - expected.deciding, context, blocks_per_file=blocks_per_file)
+    for name in absent:
         logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
+    if rule is None:
+        return ()
+
+    # Many loads have no deletions, and looking for one would read all their files.
+    undeclared = set(absent) - {*source.declared_types(), *source.format.columns, rule.delete_if}
+    return tuple(source.absent_fields(files, undeclared, context, blocks_per_file=None))
 
 
 def _with_earlier_names(root: Node, names: set[str]) -> set[str]:

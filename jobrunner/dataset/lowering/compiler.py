@@ -50,6 +50,7 @@ from jobrunner.dataset.operators.output import BatchesToCount, BatchesToOutput, 
 from jobrunner.dataset.operators.records.columns import ChunksToOutput, JsonToOutput
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
+from jobrunner.dataset.plan.filter_digests import filter_digests
 from jobrunner.dataset.plan.graph import CallSite, Node, OrderUse, is_limit, ordered_nodes, summary, topological
 from jobrunner.dataset.plan.inferred_types import non_inferred_columns
 from jobrunner.dataset.plan.nodes import joins_of, output_of
@@ -148,7 +149,7 @@ def compile_plan(
     if rule is not None:
         if schema is not None:
             schema = rule.stored_schema(schema)
-        branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
+        branches = [add_merge_stages(stages, branches, rule, plan, format)]
 
     output = output_of(compiler.plan.root)
     infers_types = sink == "rows" and not (format.is_text or is_table) and format.row_schema() is None
@@ -189,7 +190,11 @@ def _finished_graph(compiler: Compiler, sink: Sink, *, root: Node) -> JobGraph:
 
     uneven_calls = stages.running_any_of(graph, calls_that_may_be_uneven(compiler.plan))
     return msgspec.structs.replace(
-        graph, dataset_summary=summary(root), operations=stages.operations(graph), uneven_calls=uneven_calls
+        graph,
+        dataset_summary=summary(root),
+        dataset_filters=partial(filter_digests, root),
+        operations=stages.operations(graph),
+        uneven_calls=uneven_calls,
     )
 
 

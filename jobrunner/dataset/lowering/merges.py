@@ -9,30 +9,50 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.operators.tables.columns import is_condition
 from jobrunner.dataset.operators.tables.keys import is_comparable
 from jobrunner.dataset.operators.tables.merging import ByMergeKey, Decide, NewBatches, NewRecords, Rewrite, Search
-from jobrunner.dataset.plan.graph import CallSite, selected_columns
-from jobrunner.dataset.plan.nodes import output_of
+from jobrunner.dataset.plan.graph import CallSite, Node, selected_columns, topological
+from jobrunner.dataset.plan.nodes import ReadNode, UnionNode, output_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.support.errors import SpecError
 
 
-def add_merge_stages(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place: str) -> Branch:
+def add_merge_stages(
+    stages: Stages, branches: Sequence[Branch], rule: MergeRule, plan: ResolvedPlan, format: OutputFormat
+) -> Branch:
     """Return the branch with the rows to write: inserted and updated rows, and the other rows of replaced files."""
-    call = CallSite("merge", f"on={', '.join(rule.on)}", place)
+    call = CallSite("merge", f"on={', '.join(rule.on)}", plan.root.call.place)
+    declared = tuple(field.name for field in format.row_schema() or ())
+    padded = tuple(sorted(_padded_columns(plan).difference(declared)))
     converted = []
     # Merge branches if one stage could not read them all.
     for branch in stages.limit_fan_in(branches):
         if branch.gives_batches:
-            converted.append(branch.then(NewBatches(rule)))
+            converted.append(branch.then(NewBatches(rule, declared, padded)))
         else:
-            converted.append(branch.then(NewRecords(rule)))
+            converted.append(branch.then(NewRecords(rule, declared, padded)))
     new_row_stages = stages.close_all(converted, ByMergeKey(rule), call)
     search = stages.close(_reduce_branch(new_row_stages).then(Search(rule), replace(call, step="search")))
     decide = stages.close(_reduce_branch((search, *new_row_stages)).then(Decide(rule), replace(call, step="decide")))
     return _reduce_branch((decide,)).then(Rewrite(), replace(call, step="rewrite"))
+
+
+def _padded_columns(plan: ResolvedPlan) -> set[str]:
+    """Return the columns of the result that only copy a column which the new files of a load lack."""
+    output = output_of(plan.root)
+    padded: dict[Node, set[str]] = {}
+    for node in topological(output):
+        by_input = [set(edge.lineage.copies_of(padded[edge.source])) for edge in plan.edges(node)]
+        if isinstance(node, ReadNode):
+            padded[node] = set(plan.scans[node].absent if node in plan.scans else node.absent_fields)
+        elif isinstance(node, UnionNode):
+            padded[node] = set.intersection(*by_input)
+        else:
+            padded[node] = set().union(*by_input)
+    return padded[output]
 
 
 def _reduce_branch(parents: tuple[str, ...]) -> Branch:

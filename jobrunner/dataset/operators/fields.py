@@ -20,7 +20,7 @@ from jobrunner.dataset.expressions.tree import without_temporary_names
 from jobrunner.dataset.plan.graph import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import blame_record
-from jobrunner.support.error_text import NO_SUCH_FIELD
+from jobrunner.support.error_text import describe_missing_field
 from jobrunner.support.errors import NonRetryableError
 
 # Maps each field name to whether it certainly belongs to the dataset. A field is uncertain if it occurred only in
@@ -45,6 +45,7 @@ class FieldReader:
     def __init__(self, method: str, names: Sequence[str], *, parents: tuple[str, ...] = ()) -> None:
         """`parents` is the path to the records, if they are nested in others."""
         self._parents = parents
+        self._names = set(names)
         self.unseen = set(names)
         self._method = method
         self._place = f"{method}, in {'.'.join(parents)!r}" if parents else method
@@ -89,7 +90,7 @@ class FieldReader:
             names = ", ".join(map(repr, fields[:_SHOWN_FIELDS]))
             fail_provisionally(
                 missing_field_key(self._method, *self._parents, name),
-                f"{self._place}: {NO_SUCH_FIELD} {name!r}",
+                f"{self._place}: {describe_missing_field(name, set(fields) - self._names)}",
                 f"; one record has the fields {names:.500}" if fields else "; one record has no fields at all",
             )
         return None

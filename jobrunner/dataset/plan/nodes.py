@@ -106,6 +106,7 @@ class ReadNode(Node, frozen=True, eq=False):
     # For a materialized dataset: the input of the job that has stored it, and that job's plan as `whole_plan` gives it.
     origin: Provenance | None = None
     origin_plan: Node | None = None
+    absent_fields: tuple[str, ...] = ()  # For a merge of new JSON files: the named columns that no record has.
 
     uses = ()
     row_count = ANY_ROWS

@@ -160,6 +160,7 @@ class _FileScan(Scan):
         for name in filter(self._expected.deciding.__contains__, absent):
             raise absent_column_error(urls[0], name)
         warn_of_absent(urls[0], absent)
+        self.absent = [name for name in absent if name not in self._declared and name not in selected_names]
         fields |= {name: self._declared.get(name, pa.null()) for name in absent}
 
         blank_names = json.loads((stored.metadata or {}).get(BLANK_COLUMNS, "[]"))

@@ -81,6 +81,7 @@ class Scan:
     schema: pa.Schema
     metadata: Mapping[str, ColumnMetadata] = {}
     inferred: Mapping[str, pa.DataType] = {}  # The types that depend on which files were read.
+    absent: Sequence[str] = ()  # The columns of the output table that no file has, and that no option declares.
     unopened_files = 0  # Files that the hints of `open_scan` have ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:

@@ -235,6 +235,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     depends_on: Sequence[str | PathLike[str]] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
     dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
+    dataset_filters: Callable[[], list[str]] = list  # Returns the digests of its filter expressions, for a `job_id`.
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     uneven_calls: Mapping[str, str] = {}  # See `SubmitJob`.
     # Settings derived from options such as Hadoop Streaming's, as {"section.key": value}. They override all others.

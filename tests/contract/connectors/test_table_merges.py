@@ -147,6 +147,8 @@ def test_random_merges_equal_the_model(lake: Lake, seed: int) -> None:
         given: Any = pa.Table.from_pylist(new, schema.append(pa.field("gone", pa.bool_())))
         if rng.random() < 0.5:
             given = new = [{name: value for name, value in row.items() if name != "tags"} for row in new]
+            # One row must name the column, or the merge would refuse to erase it.
+            given = [new[0] | {"tags": None}, *new[1:]]
         settings = rng.choice([None, SMALL_BUFFERS])
         result = merge(lake, given, on, sequence_by="seq", delete_if="gone", slots=rng.randint(1, 3), settings=settings)
         rows, expected_counts = model(rows, new, on, schema.names)
@@ -494,7 +496,7 @@ def test_iceberg_files_partitioned_by_a_double_are_refused(iceberg: Lake) -> Non
         merge(iceberg, [{"id": 1}])
     table = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog)
     table.write(iceberg.name, iceberg.format(mode="overwrite"), inline=True)
-    merge(iceberg, [{"id": 1}])
+    merge(iceberg, [{"id": 1, "rate": None}])
     assert iceberg.rows() == [{"id": 1, "rate": None}, {"id": 2, "rate": 0.2}]
 
 
@@ -504,7 +506,7 @@ def test_delta_settings_that_forbid_a_merge(delta: Lake, setting: str) -> None:
     with pytest.raises(jr.SpecError, match=setting):
         merge(delta, [{"id": 1}])
     DeltaTable(delta.name).alter.set_table_properties({setting: "false"})
-    merge(delta, [{"id": 1}, {"id": 2}])
+    merge(delta, numbers([1, 2]))
     assert sorted(row["id"] for row in delta.rows()) == [1, 2]
 
 

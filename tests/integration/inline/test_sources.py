@@ -296,7 +296,7 @@ def test_fastparquet_categories_are_not_pruned():
 def test_skipped_names_are_reported(url, caplog):
     for name in ("a", "_b", ".c", "__pycache__/d"):
         put(f"in/{name}.json", {})
-    assert jr.read_files(url).count(inline=True) == 1
+    assert jr.read_text(url).count(inline=True) == 1
     assert "in/_b.json; to read" in caplog.text
     assert "pycache" not in caplog.text
 

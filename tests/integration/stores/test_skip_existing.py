@@ -204,6 +204,7 @@ def test_series_of_failures_only_warns_if_the_rows_return(tmp_path: Path, caplog
             tmp_path / "done", mode="append", max_error_rate=rate, checks=checks, settings=settings, inline=True
         )
 
+    jr.from_items([{"id": 9}]).write_delta(tmp_path / "other", inline=True)
     for change in ({"skipped": "other"}, {"incremental": True}, {"rate": 0.9}):
         with pytest.raises(jr.TaskError, match="2 records in a row"):
             run(**change)
@@ -298,3 +299,11 @@ def test_new_keys_need_no_further_privilege_and_ignore_the_collation() -> None:
             todo = jr.from_items([{"id": id, "label": 1}]).skip_existing(done, on="id")
             todo.write_database(url, "done", mode="append", inline=True)
         assert sorted(admin.execute("SELECT id FROM done")) == [("A",), ("a",)]
+
+
+def test_missing_table_must_be_the_output(tmp_path: Path) -> None:
+    todo = jr.from_items([{"id": 1}]).skip_existing(tmp_path / "dnoe", on="id")
+    for rows in (todo, todo.materialize(inline=True)):
+        with pytest.raises(jr.SpecError, match=r"dnoe.*not this job's output"):
+            rows.write_delta(tmp_path / "done", mode="append", inline=True)
+    assert todo.write_delta(tmp_path / "dnoe", inline=True).report.rows_inserted == 1

@@ -10,6 +10,7 @@ from jobrunner.commit.object_store.checks import check_store_output
 from jobrunner.data.formats.binary.whole_files import new_file
 from jobrunner.data.storage.capabilities import open_store, probe
 from jobrunner.data.storage.filesystem import InputChanged, open_input, stat_input
+from jobrunner.data.storage.globs import ListingOptions
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.object_store import GenericStore, ManifestStore, ObjectStore
 from jobrunner.support.errors import SpecError, StagingGone
@@ -212,7 +213,7 @@ def test_objects_are_records_but_folder_markers_are_not(
     store.put("test/records/empty", b"")
     for marker in ("a/", "none/", "a_$folder$"):
         store.put(f"test/records/{marker}", b"")
-    large, empty = map(new_file, list_inputs(["s3://test/records"], as_records=True).files)
+    large, empty = map(new_file, list_inputs(["s3://test/records"], ListingOptions(as_records=True)).files)
     assert (large.read(), empty.read(), empty.path) == (data, b"", "s3://test/records/empty")
     with large.open() as file:
         assert file.seek(-3, 2) and file.read() == data[-3:]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import BinaryIO, get_args
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import DataSource, InputFormat
 from jobrunner.data.formats.lakehouse.output import LakehouseOutput
@@ -81,7 +82,8 @@ class LakehouseFormat(TableFormat, TransactionalFormat, InputFormat, frozen=True
             raise SpecError(f"{sink.name} does not support merging with on=")
         self._check_merge_options()
         # Reuse the base class's validation of `schema` and `partition_by`.
-        TableFormat(schema=self.schema, partition_by=() if isinstance(sink, CatalogTableSink) else self.partition_by)
+        partition_by = () if isinstance(sink, CatalogTableSink) else self.partition_by
+        force_setattr(self, "schema", TableFormat(schema=self.schema, partition_by=partition_by).schema)
 
         source = self.open_source()
         version = source.pinned_version
@@ -184,7 +186,8 @@ class TableSource(DataSource):
             return load_snapshot(address, self.pinned_version)
 
     def provenance(self, urls: Sequence[str]) -> Provenance:
-        return Provenance(identity=tuple(urls), tables=tuple(map(InputTable, self.addresses(urls))))
+        values = () if self.pinned_version is None else ([self.pinned_version],)
+        return Provenance(identity=tuple(urls), tables=tuple(map(InputTable, self.addresses(urls))), values=values)
 
     def is_missing(self, urls: Sequence[str]) -> bool:
         for address in self.addresses(urls):

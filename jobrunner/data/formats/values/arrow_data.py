@@ -84,7 +84,19 @@ class ArrowData(InputFormat):
         yield from pa.ipc.open_stream(split.data) if split.data else self.table.to_batches(_BATCH_ROWS)
 
     def open_source(self) -> DataSource:
-        return _ArrowDataSource(self)
+        return _ArrowDataSource(self, _ComparableRows(self))
+
+
+class _ComparableRows:
+    """The column names and the rows of a table, as Python values that do not depend on its layout in memory."""
+
+    def __init__(self, data: ArrowData) -> None:
+        self._data = data
+
+    def __iter__(self) -> Iterator[object]:
+        yield self._data.table.schema.names
+        for batch in self._data.table.to_batches(_BATCH_ROWS):
+            yield from zip(*map(_comparable_values, batch.columns), strict=True)
 
 
 class _ArrowDataSource(MemorySource):
@@ -100,6 +112,13 @@ class _ArrowDataScan(FormatScan):
     def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
         table = self._format.table.select(list(columns))
         return replace(super().select(columns, filter), measure=lambda: TableSize(rows=len(table), bytes=table.nbytes))
+
+
+def _comparable_values(column: pa.Array) -> list[object]:
+    # Python's times lack nanoseconds and distant years, and take long to create.
+    if pa.types.is_temporal(column.type) and column.type.bit_width <= 64:
+        column = column.view(f"int{column.type.bit_width}")
+    return list(column.to_pylist())
 
 
 def _convert_if_pandas(data: Any) -> Any:

@@ -103,7 +103,7 @@ class Items(InputFormat):
         return file.getvalue()
 
     def open_source(self) -> DataSource:
-        return MemorySource(self)
+        return MemorySource(self, self.items)
 
 
 def _shared_object(index: int) -> object:

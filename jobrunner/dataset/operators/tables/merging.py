@@ -4,7 +4,8 @@
                             └─► Search ─ (by key) ──────┘      (by file)
 
     ByMergeKey  shuffles the new rows by key, and sends every task the ranges of their keys
-    Search      reads the key and sequence columns of its share of the files that overlap those ranges
+    Search      reads the key and sequence columns of its share of the files that overlap those ranges, and the columns
+                that all new rows lack, whose values the merge must not erase
     Decide      joins these old rows with the new keys, sorts both together, and takes the first row of each key
     Rewrite     reads the files with replaced or deleted rows, and emits their other rows and the winning new rows
 
@@ -12,9 +13,9 @@ An edge between two stages carries several kinds of batches, distinguished by th
 the table in the job's plan, so a job can be made before its output is known.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain, groupby, pairwise, takewhile
+from itertools import chain, groupby, pairwise, repeat, takewhile
 from operator import itemgetter
 
 import msgspec
@@ -70,8 +71,9 @@ from jobrunner.dataset.operators.tables.joins import HashJoin, ShuffleJoin
 from jobrunner.dataset.operators.tables.keys import SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.operators.tables.sorting import sorted_batches
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX
-from jobrunner.engine.functions.context import StoredBatches, dismiss, task
+from jobrunner.engine.functions.context import StoredBatches, dismiss, fail_provisionally, task
 from jobrunner.protocol.values import FOOTPRINT
+from jobrunner.support.error_text import similar_name
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
@@ -91,6 +93,12 @@ _FILE = f"{HIDDEN_PREFIX}file"
 _ROW = f"{HIDDEN_PREFIX}row"
 
 _RANGES = f"{HIDDEN_PREFIX}ranges"  # The only column of a batch with encoded KeyRanges.
+
+# The only column of a batch that lists, as JSON, the table's columns that all new rows of one task lack.
+_LACKING = f"{HIDDEN_PREFIX}lacking"
+
+# For an old row: the position of a column in which it has a value and which all new rows lack, or null.
+_ERASED = f"{HIDDEN_PREFIX}erased"
 
 # Marks an old row that matches a new row, but wins against it and so stays unchanged.
 _KEPT_ROW = -1
@@ -145,11 +153,14 @@ class NewRecords(Operator, frozen=True):
     """Convert new records to batches, using the table's types for known columns, and add _DELETES and _SEQUENCE."""
 
     rule: MergeRule
+    declared: tuple[str, ...] = ()  # The columns of the write's `schema=`.
+    padded: tuple[str, ...] = ()  # The columns that are None only because the new files lack them.
 
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         table_columns = _known_columns()
+        given = _GivenFields(self)
         reader = _sequence_reader(self.rule)
         with _type_errors_as_fatal():
             # The rows have been copied already.
@@ -157,16 +168,18 @@ class NewRecords(Operator, frozen=True):
                 rows = copies.records()
                 for name in list(reader.unseen):
                     reader.column(rows, name)
+                given.add(set().union(*rows))
                 deletes = pa.nulls(len(rows))
                 if self.rule.delete_if is not None:
-                    _note_delete_column(self.rule, is_found=any(self.rule.delete_if in row for row in rows))
                     values = [row.pop(self.rule.delete_if, None) for row in rows]
                     deletes = row_values.column_of(values, None, self.rule.delete_if)
                 if table_columns is None:
                     converted = row_values.column_of(rows)
                 else:
                     converted = table_columns.convert_rows(rows)
+                given.check_deletions(converted)
                 yield _new_rows(converted, deletes, self.rule)
+        yield from given.lacking_columns(table_columns)
 
 
 class NewBatches(NewRecords, frozen=True):
@@ -174,6 +187,7 @@ class NewBatches(NewRecords, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         table_columns = _known_columns()
+        given = _GivenFields(self)
         reader = _sequence_reader(self.rule)
         for batch in filter(len, items):
             with _type_errors_as_fatal():
@@ -184,14 +198,53 @@ class NewBatches(NewRecords, frozen=True):
                 sequence = columns.get(self.rule.sequence_by or "")
                 if sequence is not None and is_ordered_categorical(sequence.type):
                     raise NonRetryableError(f"sequence_by= cannot use {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
+                given.add(columns.keys())
                 deletes = pa.nulls(len(batch))
                 if self.rule.delete_if is not None:
-                    _note_delete_column(self.rule, is_found=self.rule.delete_if in columns)
                     deletes = columns.pop(self.rule.delete_if, deletes)
                 converted = struct_of(columns, len(batch))
                 if table_columns is not None:
                     converted = table_columns.convert(converted)
+            given.check_deletions(converted)
             yield _new_rows(converted, deletes, self.rule)
+        yield from given.lacking_columns(table_columns)
+
+
+class _GivenFields:
+    """The fields that the new rows of one task have, if only with None, or that the user has declared."""
+
+    def __init__(self, operator: NewRecords) -> None:
+        self._operator = operator
+        self._names = set[str]()
+
+    def add(self, names: Iterable[str]) -> None:
+        self._names |= {*names, *self._operator.declared}.difference(self._operator.padded)
+
+    def check_deletions(self, rows: pa.StructArray) -> None:
+        """Fail the job if no task finds the `delete_if` field, and another field could be meant.
+
+        Otherwise its absence only causes a warning, because a load may have no deletions.
+        """
+        name = self._operator.rule.delete_if
+        if name is None:
+            return
+        problem = f"delete_if: no new row has the field {name!r:.100}"
+        warning = f"{problem}, so none was deleted; check its name"
+        if name in self._names:
+            dismiss(warning)
+            return
+
+        task().warnings.add(warning)
+        flags = (field.name for field in rows.type if field.type == pa.bool_() and rows.field(field.name).true_count)
+        if other := similar_name(name, self._names) or next(flags, None):
+            fix = "correct the name, or declare the field with the source's columns= or schema="
+            fail_provisionally(warning, f"{problem}, but some have {other!r:.100}; {fix}")
+
+    def lacking_columns(self, table_columns: KnownColumns | None) -> Iterator[pa.RecordBatch]:
+        """Yield the batch with _LACKING, unless the task had no rows or there is no table."""
+        if self._names and table_columns is not None:
+            lacking = [field.name for field in table_columns.type if field.name not in self._names]
+            yield batch_of({_LACKING: binary_column([msgspec.json.encode(lacking)])}, 1)
 
 
 def _known_columns() -> KnownColumns | None:
@@ -205,16 +258,6 @@ def _known_columns() -> KnownColumns | None:
 def _sequence_reader(rule: MergeRule) -> FieldReader:
     """Return a reader that fails the job if no new row has the sequence column, as updates would then be lost."""
     return FieldReader("sequence_by", [name for name in [rule.sequence_by] if name is not None])
-
-
-def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
-    """Warn unless some task finds the `delete_if` column. It is not required, as a load may have no deletions."""
-    warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
-    if is_found:
-        # Cancel this warning from all other tasks.
-        dismiss(warning)
-    else:
-        task().warnings.add(warning)
 
 
 def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.RecordBatch:
@@ -254,7 +297,9 @@ class ByMergeKey(Partitioner, frozen=True):
         intervals_max = min(max(_SENT_INTERVALS_MAX // partitions, _INTERVALS_MIN), INTERVALS_MAX)
         key_ranges = None
         for batch in items:
-            if has_table:
+            if _LACKING in batch.schema.names:
+                yield from zip(range(partitions), repeat(batch))
+            elif has_table:
                 names_with_intervals = [name for name in self.rule.on if has_intervals(batch.column(name).type)]
                 batch_ranges = {name: _intervals(batch.column(name), intervals_max) for name in names_with_intervals}
                 key_ranges = union_of_ranges(key_ranges, batch_ranges, intervals_max=intervals_max)
@@ -327,7 +372,7 @@ def _key_ranges(batches: Iterable[pa.RecordBatch]) -> KeyRanges | None:
 
 
 class Search(Operator, frozen=True):
-    """Emit the keys of the old rows that may match a new row, with _SEQUENCE, _FILE and _ROW."""
+    """Emit the keys of the old rows that may match a new row, with _SEQUENCE, _FILE, _ROW and _ERASED."""
 
     rule: MergeRule
 
@@ -343,20 +388,39 @@ class Search(Operator, frozen=True):
         files = _table_files()
         # The tasks divide the candidate files by index, without coordination. Each task must therefore derive the same
         # list from the plan's files and the ranges of all new keys, or a file could be missed.
-        keys = _key_ranges(chain.from_iterable(items))
+        messages = [batch for batch in chain.from_iterable(items) if _DELETES not in batch.schema.names]
+        keys = _key_ranges(messages)
         if keys is None or not files.scan.files:
             return
         names = files.scan.stored_schema.names
-        key_scan = files.scan.select([name for _, name in self.rule.compared_columns() if name in names])
+        compared = [name for _, name in self.rule.compared_columns() if name in names]
+        lacking = {name: names.index(name) for name in sorted(_lacking_everywhere(messages).intersection(names))}
+        key_scan = files.scan.select(list(dict.fromkeys([*compared, *lacking])))
         tasks = task().stage_tasks
         for file_index in files.candidates(keys)[task().partition :: tasks]:
             for first_row, batch in _read_file(key_scan, file_index):
                 locations = {
                     _FILE: number_column(np.full(len(batch), file_index * tasks + task().partition)),
                     _ROW: number_column(np.arange(first_row, first_row + len(batch))),
+                    _ERASED: _first_with_value(batch, lacking),
                 }
-                rows = select_columns(_comparable_rows(batch, self.rule), [*self.rule.on, _SEQUENCE])
-                yield with_columns(rows, locations)
+                rows = _comparable_rows(select_columns(batch, compared), self.rule)
+                yield with_columns(select_columns(rows, [*self.rule.on, _SEQUENCE]), locations)
+
+
+def _lacking_everywhere(messages: Iterable[pa.RecordBatch]) -> set[str]:
+    """Return the columns of the table that the new rows of all tasks lack."""
+    lists = (encoded for batch in _batches_with(_LACKING, messages) for encoded in batch.column(_LACKING).to_pylist())
+    by_task = [set(msgspec.json.decode(encoded)) for encoded in lists]
+    return set.intersection(*by_task) if by_task else set()
+
+
+def _first_with_value(batch: pa.RecordBatch, positions: Mapping[str, int]) -> pa.Array:
+    """Return for each row the position of the first of these columns that is not null in it, or null."""
+    found = pa.nulls(len(batch), pa.int64())
+    for name, position in reversed(list(positions.items())):
+        found = pc.if_else(batch.column(name).is_valid(), number_column(np.full(len(batch), position)), found)
+    return found
 
 
 def _read_file(scan: SnapshotScan, file_index: int) -> Iterator[tuple[int, pa.RecordBatch]]:
@@ -437,7 +501,7 @@ def _common_type(new: Iterable[pa.RecordBatch]) -> pa.StructType | None:
                 types = row_values.widened(types, row_values.row_type(pa.struct(list(schema))))
     if schema is None:
         return None
-    return pa.struct([*row_values.arrow_type(types), (_FILE, pa.int64()), (_ROW, pa.int64())])
+    return pa.struct([*row_values.arrow_type(types), (_FILE, pa.int64()), (_ROW, pa.int64()), (_ERASED, pa.int64())])
 
 
 class _SortedGroups:
@@ -472,6 +536,7 @@ class _WinnerSelector:
     """Selects each key's winner in batches sorted by key, by descending sequence, and with new rows before old ones."""
 
     def __init__(self, rule: MergeRule) -> None:
+        self._rule = rule
         self._ties = _TieCheck(rule)
         self._keys = _SortedGroups(rule.on)
         self._updated_keys = _SortedGroups(rule.on)
@@ -489,7 +554,9 @@ class _WinnerSelector:
         winners = where(select_columns(batch, stored_names), is_first & is_stored)
 
         # Of several old rows with one key, one is updated and the others are deleted.
-        updated = int(self._updated_keys.are_first(where(batch, is_old & is_stored)).sum())
+        overwritten = where(batch, is_old & is_stored)
+        updated = int(self._updated_keys.are_first(overwritten).sum())
+        _refuse_erasure(overwritten, self._rule)
         task().count(MERGED, int(is_first.sum()))
         task().count(UPDATED, updated)
         task().count(INSERTED, len(winners) - updated)
@@ -499,6 +566,22 @@ class _WinnerSelector:
         # An old row that wins is reported too, so that the commit notices if another writer changes its file.
         rows = np.where(is_replaced[is_old], numbers_of(locations.column(_ROW)), _KEPT_ROW)
         return winners, with_columns(locations, {_ROW: number_column(rows)})
+
+
+def _refuse_erasure(overwritten: pa.RecordBatch, rule: MergeRule) -> None:
+    """Fail the job if one of these old rows has a value in a column that all new rows lack."""
+    erasing = where(overwritten, is_true(overwritten.column(_ERASED).is_valid()))
+    if len(erasing):
+        name = _table_files().scan.stored_schema.names[erasing.column(_ERASED)[0].as_py()]
+        raise NonRetryableError(
+            f"merge: no new row has the column {name!r}, so its value for {_shown_key(erasing, 0, rule)} would be "
+            "erased; to keep it, join the new rows with the table first; to erase it, give the column as None"
+        )
+
+
+def _shown_key(batch: pa.RecordBatch, row: int, rule: MergeRule) -> str:
+    values = shown_row(select_columns(batch, rule.on), row)
+    return ", ".join(f"{name}={value!r:.100}" for name, value in values.items())
 
 
 class _TieCheck:
@@ -526,7 +609,7 @@ class _TieCheck:
         rule = self._rule
         if rule.sequence_by is None:
             fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
-            raise NonRetryableError(f"merge: the key {self._key(later, 0)} occurs twice in the new rows; {fix}")
+            raise NonRetryableError(f"merge: the key {_shown_key(later, 0, rule)} occurs twice in the new rows; {fix}")
         # Equal rows are harmless, as when a change is delivered twice. Between different ones, the winner would depend
         # on the order in which the input happened to be read.
         for name in later.schema.names:
@@ -535,13 +618,9 @@ class _TieCheck:
                 sequence = f"{rule.sequence_by}={shown_row(later, row).get(rule.sequence_by)!r:.100}"
                 column = {_DELETES: rule.delete_if}.get(name, name)
                 raise NonRetryableError(
-                    f"merge: two new rows with the key {self._key(later, row)} tie at {sequence}, but differ in "
-                    f"{column!r}; remove one, or choose a sequence_by that tells them apart"
+                    f"merge: two new rows with the key {_shown_key(later, row, rule)} tie at {sequence}, but differ "
+                    f"in {column!r}; remove one, or choose a sequence_by that tells them apart"
                 )
-
-    def _key(self, batch: pa.RecordBatch, row: int) -> str:
-        values = shown_row(select_columns(batch, self._rule.on), row)
-        return ", ".join(f"{name}={value!r:.100}" for name, value in values.items())
 
 
 def _first_difference(first: pa.Array, second: pa.Array) -> int | None:

@@ -46,6 +46,21 @@ _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__"
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
 
 
+def _memory_writes(value: Any) -> int:
+    """Count the changes to the rows and the schema of a SQLite database without a file. Return 0 for other values."""
+    sqlite = sys.modules.get("sqlite3")
+    if sqlite is None or not isinstance(value, sqlite.Connection):
+        return 0
+    # The connection may be closed, or belong to another thread.
+    with contextlib.suppress(sqlite.Error):
+        # Unlike the connection's own cursors, this one has no `row_factory`.
+        cursor = sqlite.Cursor(value)
+        (_, _, file), *_ = cursor.execute("PRAGMA database_list").fetchall()
+        [(schema_changes,)] = cursor.execute("PRAGMA schema_version").fetchall()
+        return 0 if file else int(value.total_changes + schema_changes)
+    return 0
+
+
 class Fingerprinter:
     """Base class for computing fingerprints. Subclasses override `visit` to discover the objects a value references.
 
@@ -58,6 +73,7 @@ class Fingerprinter:
         self.size = 0
         self.has_job_instance = False  # The value contains an instance of one of the job's classes.
         self.handle: type | None = None  # The type of the last handle (unpicklable object). Only its type is hashed.
+        self.memory_writes = 0  # The changes that the value's in-memory databases have seen, which are not hashed.
         self._is_ordered = True
         self._classes_by_name = False
         self._unpicklable_count = 0
@@ -79,6 +95,7 @@ class Fingerprinter:
         self.size = 0
         self.has_job_instance = False
         self.handle = None
+        self.memory_writes = 0
         self._is_ordered = is_ordered
         try:
             (digest,) = self._hash("", [value])
@@ -230,6 +247,7 @@ class Fingerprinter:
         except Exception:
             # Possibly a lock or a connection, or an error in a user-defined __reduce__.
             self._unpicklable_count += 1
+            self.memory_writes += _memory_writes(value)
             if cls is ContextVar:
                 parts = [cls, value.get(None)]
             else:

@@ -67,6 +67,7 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True):
     is_assigned: bool = False  # The job's functions assign to it.
     may_differ: bool = False  # If it was not pickled, the import may create an unequal one, such as a client or pool.
     group: int = -1  # Values in the same group share objects, so they are kept or replaced together.
+    memory_writes: int = 0  # The changes that its in-memory databases have seen. The import must make as many.
 
 
 class SavedJob(msgspec.Struct, frozen=True, array_like=True):
@@ -285,6 +286,7 @@ class _Restorer(Fingerprinter):
             if is_taken or not value.fingerprint:
                 continue
             if self.fingerprint(candidate, is_ordered=not value.problem) == value.fingerprint:
+                self._check_memory_writes(value)
                 self._matched_objects[id(candidate)] = candidate
                 return candidate
 
@@ -295,6 +297,8 @@ class _Restorer(Fingerprinter):
                 # For example, a connection that each process opens lazily.
                 return None
             if value.may_differ or self._is_incomparable(candidate):
+                self.fingerprint(candidate)
+                self._check_memory_writes(value)
                 consequence = "tasks use the one created by this worker's import"
                 warn(f"{value.name} cannot be compared with the submitter's value; {consequence}")
                 return candidate
@@ -307,6 +311,14 @@ class _Restorer(Fingerprinter):
             "it at import from data that every worker has (sort what comes from a set), or in setup(), or in a "
             "function with functools.cache"
         )
+
+    def _check_memory_writes(self, value: SavedValue) -> None:
+        """Raise NonRetryableError if the object that was fingerprinted last lacks rows that the submitter's has."""
+        if self.memory_writes < value.memory_writes:
+            raise NonRetryableError(
+                f"{value.name} has an in-memory SQLite database that the program changed after its import, which tasks "
+                "would not see; fill it at the module's top level or in setup(), or keep it in a file"
+            )
 
     def _is_incomparable(self, value: object) -> bool:
         """Return whether even a copy has a different fingerprint. PyTorch tensors, for example, pickle an address."""

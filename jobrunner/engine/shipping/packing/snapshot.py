@@ -102,6 +102,7 @@ class ReachedValue(msgspec.Struct, eq=False):
     problem: str = ""  # Why the value is not pickled, or "" if it is.
     is_too_large: bool = False
     handle: type | None = None  # The type of an unpicklable object in it, such as a client.
+    memory_writes: int = 0  # The changes that its in-memory databases have seen.
     code: list[Any] = []  # The functions, classes and modules in it.
     parent: "ReachedValue | None" = None  # Union-find parent among values that share an object.
 
@@ -296,6 +297,7 @@ class CapturedGlobals(Fingerprinter):
         reached.has_job_instance = self.has_job_instance
         reached.size = self.size
         reached.handle = self.handle
+        reached.memory_writes = self.memory_writes
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
         return not _READS_ANY_GLOBAL.isdisjoint(names)
@@ -469,6 +471,7 @@ class CapturedGlobals(Fingerprinter):
             is_assigned=is_assigned,
             may_differ=may_differ,
             group=group,
+            memory_writes=reached.memory_writes,
         )
 
     def values(self) -> list[Any]:

@@ -263,10 +263,24 @@ def test_only_a_whole_table_can_be_joined(chain: Chain, tmp_path: Path) -> None:
     assert chain.clean.rows()[2:] == [{"n": 3, "day": "mon", "rows": 3}]
 
 
-def test_filtered_partition_counts_as_loaded(chain: Chain, caplog: pytest.LogCaptureFixture) -> None:
+def test_filter_that_has_left_out_partitions_must_stay(chain: Chain) -> None:
+    mondays = chain.source().filter(jr.col("day") == "mon")
     chain.append(3, day="tue")
-    assert chain.write(chain.source().filter(jr.col("day") == "mon")) == chain.load() == [1, 2]
-    assert "filtered by its partition column day" in caplog.text
+    chain.write(mondays)
+    chain.append(4)
+    assert chain.write(mondays) == chain.write(mondays) == [1, 2, 4]
+    for other in (chain.source().filter(jr.col("day") == "tue"), chain.source()):
+        with pytest.raises(SpecError, match=r"left out partitions.*overwrite"):
+            chain.write(other)
+    chain.append(5, day="tue")
+    assert chain.write(chain.source(on_changed="skip")) == chain.load() == [1, 2, 4, 5]
+
+
+def test_filter_that_has_left_out_no_partition_may_change(chain: Chain) -> None:
+    for number, day in ((3, "tue"), (4, "wed")):
+        chain.append(number, day=day)
+        chain.write(chain.source().filter(jr.col("day") == day))
+    assert chain.numbers() == [1, 2, 3, 4]
 
 
 def test_source_cannot_be_the_output(chain: Chain) -> None:
@@ -310,11 +324,13 @@ def test_rollback_of_unread_commits_does_not_stop_the_reader(chain: Chain, kept:
 
 
 @pytest.mark.ci_cases("delta")
-def test_restored_destination_warns(chain: Chain, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_restored_destination_is_refused_until_the_user_chooses(
+    chain: Chain, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     chain.clean = Lake(chain.raw.kind, tmp_path, table="copy")
 
-    def load(mode: str = "append") -> list[int]:
-        chain.source().write(chain.clean.name, chain.clean.format(mode=mode), inline=True)
+    def load(mode: str = "append", **options: str) -> list[int]:
+        chain.source(**options).write(chain.clean.name, chain.clean.format(mode=mode), inline=True)
         return chain.numbers()
 
     load()
@@ -324,7 +340,9 @@ def test_restored_destination_warns(chain: Chain, tmp_path: Path, caplog: pytest
     restore(chain.clean, 1)
     assert load() == [1, 2, 3] and "was restored" not in caplog.text
     restore(chain.clean, 0)
-    assert load() == [1, 2] and "was restored" in caplog.text
+    with pytest.raises(SpecError, match=r"was restored.*overwrite.*skip"):
+        load()
+    assert load(on_changed="skip") == [1, 2] and "was restored" in caplog.text
     caplog.clear()
     assert load("overwrite") == load() == [1, 2, 3] and "was restored" not in caplog.text
 

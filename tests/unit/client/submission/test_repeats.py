@@ -164,7 +164,7 @@ def test_dataset_is_repeated_without_its_files(caplog: pytest.LogCaptureFixture)
     Path("in/a.csv").write_text("k,n\na,1\na,2\nb,3\n")
 
     def load(least: int) -> jr.RunReport:
-        rows = jr.read_csv("in").filter(jr.col("n") >= least)
+        rows = jr.read_csv("in").with_columns(least=jr.lit(least))
         totals = rows.groupby("k").aggregate(total=jr.Sum("n")).sort("k").map(lambda row: row)
         return totals.write_parquet("out", job_id="night 1", inline=True).report
 

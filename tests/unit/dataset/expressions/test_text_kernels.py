@@ -220,10 +220,3 @@ def test_classes_cover_unicode_in_any_batch(pattern: str) -> None:
 
 def test_words_keep_their_combining_marks() -> None:
     assert evaluated(x.str.replace_all(r"\W", ""), pa.array(["हिन्दी!", "e\u0301."])) == ["हिन्दी", "e\u0301"]
-
-
-@pytest.mark.parametrize(("text", "warnings"), [("uber", 0), ("über", 1)])
-def test_word_boundary_warns_once(text: str, warnings: int, caplog: pytest.LogCaptureFixture) -> None:
-    rows = jr.from_arrow(pa.table({"x": [text]}))
-    rows.union(rows).filter(x.str.contains(r"\bber")).collect()
-    assert caplog.text.count("only ASCII letters") == warnings

@@ -137,7 +137,8 @@ def test_param_follows_each_default_within_one_task() -> None:
 
 def test_unread_param_is_reported_with_similar_name(caplog: pytest.LogCaptureFixture) -> None:
     """A parameter counts as read if any task of any step reads it."""
-    first = Step(map=lambda line: [(line, param("length", 5) + (param("rare", 0) if line == "a" else 0))])
+    name = "length"  # With a constant, the submitter would refuse the job.
+    first = Step(map=lambda line: [(line, param(name, 5) + (param("rare", 0) if line == "a" else 0))])
     job = Job(steps=[first, Step(map=lambda pair: [pair], reduce=lambda key, values: [(key, param("late"))])])
     counters: dict[str, int] = {}
     run_inline(job, ["a", "b"], params={"lenght": 3, "rare": 1, "late": 1}, counters=counters)
