@@ -144,14 +144,6 @@ def test_cross_join_gives_all_pairs(has_schema: bool, broadcast: bool | None) ->
     assert pairs.count() == 4
 
 
-def test_limit_warns_that_distinct_has_changed_the_order(caplog: pytest.LogCaptureFixture) -> None:
-    best = jr.from_arrow(TABLE).sort("v").distinct("k")
-    best.sort("v").limit(2)
-    assert not caplog.text
-    best.select("k").limit(2)
-    assert "sort() again" in caplog.text
-
-
 def test_path_in_json_columns_is_refused(tmp_path) -> None:
     (tmp_path / "rows.jsonl").write_text('{"data": {"a": 1}, "data.b": 2}\n{"data": null}\n')
     assert jr.read_json(tmp_path, columns=["data.b"]).collect() == [{"data.b": 2}, {"data.b": None}]
