@@ -11,7 +11,7 @@ _OPTION_SECTIONS = {
     "Trying a job out": "--limit --inline",
     "Scheduled runs": "--job-id --incremental --on-changed --per-run --max-error-rate",
     "Parallelism and resources": "--mappers --reducers --cpus --memory --gpus --concurrency --rate-limit",
-    "Files and packages": "--file --archive --requirements --check-versions",
+    "Files and packages": "--file --archive --requirements --check-versions --env",
     "Resuming": "--checkpoint --depends-on --ignore-code-changes",
     "A cluster for this job": "--workers --slots --masters --ray --ray-address",
     "An existing cluster": "--dir --cluster --token-file --connect-timeout --queue --priority --slots-max --user",

@@ -132,6 +132,10 @@ def _job_overrides(
             help="File, directory or glob whose change makes --resume rerun all tasks. Repeatable.",
         ),
     ] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option("--env", metavar="NAME", help="Environment variable to pass to tasks, as a secret. Repeatable."),
+    ] = None,
     cpus: Annotated[
         float | None, typer.Option("--cpus", metavar="N", help="CPUs per task.  [default: one slot's share]")
     ] = None,

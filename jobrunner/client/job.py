@@ -31,6 +31,7 @@ from jobrunner.engine.graph.stages import (
     StageFunctions,
     graph_of,
 )
+from jobrunner.engine.shipping.variables import check_env
 from jobrunner.protocol.default_options import configured_options, with_defaults
 from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, declared, select_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAME_RULE
@@ -211,6 +212,8 @@ class Job(JobDefinition):
         check_versions: Fail if a worker has a different version of an imported package (default). False only warns.
         depends_on: Files, directories, globs or URLs that the functions read through native code or other programs. A
             run with `resume` reuses no task after one of them has changed. They are not shipped.
+        env: Environment variables for the tasks: a list of names, whose values are read when the job is submitted, or
+            a dict, in which None removes a variable. The values are treated as secrets.
         cpus: CPUs for each task. Defaults to one slot's share; a task that requests more occupies several slots.
         memory: Memory for each task, in bytes or as text such as "8GiB". Defaults to one slot's share.
         gpus: GPUs per task, or a fraction of one. CUDA_VISIBLE_DEVICES restricts each task to its own.
@@ -256,6 +259,7 @@ class Job(JobDefinition):
     requirements: str | PathLike[str] | Sequence[str] | UnsetType = UNSET
     check_versions: bool | UnsetType = UNSET
     depends_on: Sequence[str | PathLike[str]] | UnsetType = UNSET
+    env: Sequence[str] | Mapping[str, str | None] | UnsetType = field(default=UNSET, repr=False, hash=False)
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     retry_delay: float | None = None
@@ -465,6 +469,7 @@ class Job(JobDefinition):
             paths = options.get(key, ())
             if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
                 raise _argument_error(key, paths, "a list of paths")
+        check_env(options.get("env", ()))
 
     def _check_maps(self, maps: Sequence[object]) -> None:
         check_call_limits(self.concurrency, self.rate_limit, maps)

@@ -395,6 +395,7 @@ class RunOptions(SubmitOptions, LaunchOptions):
         - `requirements`: A lock file, a requirements file, or a list of requirements, which workers install.
         - `check_versions`: False only warns if a worker has another version of an imported package.
         - `files`, `archives`: Paths to ship with the job. Tasks open them by name, and archives are unpacked.
+        - `env`: Environment variables for the tasks, as names or a dict. Their values are treated as secrets.
         - `depends_on`: Files or URLs whose change makes `resume` repeat all tasks.
         - `cpus`, `gpus`, `memory`: What each task reserves, such as 2, 0.5 and "4GiB". The default is one slot.
         - `reuse_processes`: Let a task see the state that earlier tasks have left in its process.
@@ -435,6 +436,7 @@ class TaskOptions(TypedDict, total=False):
     requirements: Annotated[str | PathLike[str] | Sequence[str], _UNCHECKED]
     check_versions: Annotated[bool, _UNCHECKED]
     depends_on: Annotated[Sequence[str | PathLike[str]], _UNCHECKED]
+    env: Annotated[Sequence[str] | Mapping[str, str | None], _UNCHECKED]
     cpus: Annotated[float | None, _UNCHECKED]
     memory: Annotated[int | str | None, _UNCHECKED]
     gpus: Annotated[float | None, _UNCHECKED]

@@ -140,9 +140,13 @@ def mask_text(text: str) -> str:
     return _mask_named(text, _is_clearly_secret)
 
 
-def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]) -> list[str]:
-    """Return the secrets among a job's parameters and among environment variables, for `mask_values`."""
-    values: set[str] = set()
+def secret_values(
+    params: Mapping[str, object], *variables: Mapping[str, object], env: Mapping[str, str | None] | None = None
+) -> list[str]:
+    """Return the secrets among a job's parameters and among environment variables, and all values of its `env`."""
+    values = set[str]()
+    for name, given in (env or {}).items():
+        values.update([given or "", *_secrets_of_param(name, given or "")])
     for name, value in params.items():
         values.update(_secrets_of_param(name, str(value)))
     for source in variables:
@@ -161,6 +165,16 @@ def mask_values(text: str, values: Sequence[str]) -> str:
             *shortened, rest = text.split("...")
             text = "...".join([*(_mask_cut_value(piece, form) for piece in shortened), rest])
     return text
+
+
+def mask_stream(text: str, values: Sequence[str]) -> tuple[str, str]:
+    """Return the masked start of a text that will continue, and the end that may be the start of a secret."""
+    forms = {form for value in values for form in _escaped_forms(value)}
+    # Masking first keeps a complete secret from being split, if it ends with its own start.
+    text = mask_values(text, values)
+    offsets = range(max(0, len(text) - max(map(len, forms))), len(text))
+    end = next((offset for offset in offsets if any(form.startswith(text[offset:]) for form in forms)), len(text))
+    return text[:end], text[end:]
 
 
 def _mask_cut_value(text: str, value: str) -> str:

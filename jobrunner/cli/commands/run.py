@@ -213,10 +213,13 @@ def _load_request(arguments: JobArguments, *, output: object, prints: bool = Fal
 def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
     from jobrunner.client.job import changed_job
     from jobrunner.engine.graph.stages import graph_of
+    from jobrunner.engine.shipping.variables import resolve_env
 
     changes = dict(overrides)
     for name, value in overrides.items():
-        if isinstance(value, list):
+        if name == "env":
+            changes[name] = {**resolve_env(graph_of(job).env), **resolve_env(value)}
+        elif isinstance(value, list):
             # A list option, such as --file, extends the job's own list.
             changes[name] = [*getattr(graph_of(job), name), *value]
     return changed_job(job, **changes)

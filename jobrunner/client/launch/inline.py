@@ -39,6 +39,7 @@ from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 from jobrunner.engine.shipping.packing.isolation import Isolation
 from jobrunner.engine.shipping.packing.pickling import shipped_functions
+from jobrunner.engine.shipping.variables import resolve_env, stored_env, temporary_variables
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
 from jobrunner.protocol.run_report import RunOutcome, RunReport
@@ -181,6 +182,7 @@ class LocalJob(LocalTasks):
             with (
                 # Each task reseeds the generators.
                 preserve_random_state(),
+                temporary_variables(resolve_env(self._job.env)),
                 adopting_generators(self._snapshot.generators.values()),
                 temporary_side_files(open_code(self._code).files),
             ):
@@ -292,7 +294,7 @@ def _run_tasks(local: LocalTasks, plan: JobPlan, settings: Settings) -> JobError
 
         failure = describe_failure(error)
         task = str(local.attempt.task) if local.attempt else None
-        secrets = secret_values(plan.params, os.environ)
+        secrets = secret_values(plan.params, os.environ, env=stored_env(plan.large_blobs))
         record = ""
         if settings.attempt.show_record:
             record = mask_values(failure.record, secrets)

@@ -66,7 +66,7 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
             submitted = f"the submitted job has {', '.join(expected) or 'none'}"
             raise SpecError(f"the job in --code has the {aspect} {', '.join(actual) or 'none'}, but {submitted}")
     # Keep the submitted files, archives and requirements, since they may have come from the command line.
-    job = replace(job, files=(), archives=(), requirements=())
+    job = replace(job, files=(), archives=(), requirements=(), env=())
     submitted_code = open_code(code)
     # The new code and the global values that it uses.
     snapshot = snapshot_of(job)

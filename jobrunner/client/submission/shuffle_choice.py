@@ -11,6 +11,7 @@ from jobrunner.engine.planner.build import ShuffleParameters, input_plans
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.engine.shipping.variables import resolve_env, temporary_variables
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.portability import machine_bytes
 
@@ -76,7 +77,7 @@ def _sample_range_bounds(
     from jobrunner.client.submission.input_sampler import sample_range_bounds
     from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 
-    with temporary_side_files(open_code(bundle).files):
+    with temporary_side_files(open_code(bundle).files), temporary_variables(resolve_env(graph.env)):
         return sample_range_bounds(
             graph.stages[0].functions,
             input_plans(graph, division.section)[0],

@@ -23,6 +23,9 @@ from jobrunner.support.ids import Hash
 
 CHUNK_BYTES = 1 << 20
 
+# The name of the blob with the values of `env=`.
+ENV_BLOB = "<env>"
+
 
 def is_blob_name(url: str) -> bool:
     """Return True for a name such as <stdin>. The URL of a listed file is absolute, so it never has this form."""

@@ -233,6 +233,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     requirements: str | PathLike[str] | Sequence[str] = ()
     check_versions: bool = True
     depends_on: Sequence[str | PathLike[str]] = ()
+    env: Sequence[str] | Mapping[str, str | None] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
     dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
     dataset_filters: Callable[[], list[str]] = list  # Returns the digests of its filter expressions, for a `job_id`.

@@ -18,6 +18,7 @@ from operator import sub
 import msgspec
 
 from jobrunner.data.formats.registry import describe_format
+from jobrunner.data.storage.blobs import ENV_BLOB
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import BAD_RECORDS, INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
@@ -285,8 +286,8 @@ class JobPlan(CommitPlan, frozen=True):
 
     @property
     def replay_blobs(self) -> list[Hash]:
-        """The large blobs that `replay` needs next to the plan."""
-        blobs = list(self.large_blobs.values())
+        """The large blobs that `replay` needs next to the plan. The secrets of `env=` do not outlive the job."""
+        blobs = [blob for name, blob in self.large_blobs.items() if name != ENV_BLOB]
         if self.listing is not None:
             blobs.append(self.listing.whole)
         return blobs

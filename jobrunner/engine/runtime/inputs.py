@@ -23,6 +23,7 @@ from jobrunner.engine.functions.slot_state import stage_cache
 from jobrunner.engine.planner.plan import JobPlan, TaskSplit
 from jobrunner.engine.resume.task.checkpoint_blocks import CheckpointBlocks
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.shipping.variables import stored_env
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
 from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun
 from jobrunner.engine.shuffle.kernels.columns import plain_columns
@@ -312,7 +313,9 @@ def new_bad_records(run: ipc.ExecuteAttempt, plan: JobPlan) -> BadRecords:
     # This waits for the first bad record, because the job's code may set variables.
     @cache
     def secrets() -> list[str]:
-        return secret_values(plan.params, dict(os.environ), {"token": run.cluster_token})
+        return secret_values(
+            plan.params, dict(os.environ), {"token": run.cluster_token}, env=stored_env(plan.large_blobs)
+        )
 
     return BadRecords(plan.input, mask=lambda reason: mask_text(mask_values(reason, secrets())))
 

@@ -34,6 +34,7 @@ from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.engine.runtime.unawaited import detecting_unawaited_coroutines
+from jobrunner.engine.shipping import variables
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
@@ -106,6 +107,8 @@ class StageCode(msgspec.Struct, frozen=True):
         with failing_if_interrupted(), detecting_unawaited_coroutines():
             result = run_task(run, self.plan, self.functions, progress, tracker)
             flush()
+        # The function may have caught the error of its lookup.
+        variables.refuse_missed()
         notes = msgspec.structs.replace(
             result.notes,
             phase_us=stopwatch.spent_us(),
@@ -147,6 +150,8 @@ class JobCode(msgspec.Struct, frozen=True):
 def load_code(code_file: str, plan_file: str) -> JobCode:
     """Import the job's modules into this process, whose requirements must be installed. Import errors propagate."""
     plan = load_plan(plan_file)
+    env = variables.stored_env(plan.large_blobs)
+    variables.set_variables(env)
     StorageOptions(plan.storage).dedicate_process()
     bundle = open_code(Path(code_file).read_bytes())
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -178,7 +183,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     side_files_directory = ""
     if bundle.files:
         side_files_directory = os.getcwd()
-    functions = _import_functions(bundle, worker_directory)
+    functions = _import_functions(bundle, worker_directory, env)
     # A module may have changed directory, but tasks expect their side files here.
     if side_files_directory:
         os.chdir(side_files_directory)
@@ -223,11 +228,19 @@ def _import_format_libraries(plan: JobPlan) -> None:
             importlib.import_module(module)
 
 
-def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
+def _import_functions(bundle: Bundle, worker_directory: str, env: variables.Variables) -> JobFunctions:
     """Import the job's modules, and note the files that they read."""
     is_inherited = any(module.name in sys.modules for module in bundle.modules)
     with importing(), opened_files.observer.observing(worker_directory):
-        functions = bundle.load()
+        try:
+            functions = bundle.load()
+        except Exception as error:
+            if variables.missed:
+                error.add_note(variables.describe_missed())
+            raise
+    variables.missed.clear()
+    # `env=` overrides what the program has set.
+    variables.set_variables(env)
     opened_files.observer.end_import(reuse_blocker=_INHERITED_MODULES if is_inherited else "")
     return functions
 

@@ -19,6 +19,7 @@ import cloudpickle
 import msgspec
 
 import jobrunner
+from jobrunner.data.storage.blobs import read_stored
 from jobrunner.support.annotations import annotations_of
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.format_versions import other_release
@@ -133,6 +134,19 @@ class Bundle(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
         job_modules = {module.name for module in self.modules}
         frames = traceback.walk_tb(error.__traceback__)
         return any(frame.f_globals.get("__name__") in job_modules for frame, _ in frames)
+
+
+class StoredPickle(msgspec.Struct, frozen=True):
+    """An object that unpickles as the content of a compressed pickle in a large blob."""
+
+    reference: bytes
+
+    def __reduce__(self) -> tuple[Callable[[bytes], object], tuple[bytes]]:
+        return _load_stored, (self.reference,)
+
+
+def _load_stored(reference: bytes) -> object:
+    return pickle.loads(zlib.decompress(b"".join(read_stored(reference))))
 
 
 def pickle_code(value: Any) -> bytes:

@@ -20,11 +20,13 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.data.storage.blobs import ENV_BLOB
 from jobrunner.data.storage.urls import is_local
-from jobrunner.engine.planner.plan import AttemptPlan, JobPlan
+from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume.records import stored_name
 from jobrunner.engine.resume.retention import FINISHED
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.shipping.variables import stored_env
 from jobrunner.engine.shuffle.files.blocks import block_file, delete_blocks, scan_blocks
 from jobrunner.protocol.client import GetJob, JobState
 from jobrunner.protocol.cluster import MasterList
@@ -486,6 +488,8 @@ class Agent:
             return False
         if start.kind in USER_KINDS and not self._pool.has_imported(plan.job):
             return False
+        if start.kind not in USER_KINDS and ENV_BLOB in plan.large_blobs:
+            return False
         return self._artifacts.cached_outputs(start) is not None and not self._waits_for_closing(start)
 
     def _waits_for_closing(self, start: Start) -> bool:
@@ -510,6 +514,10 @@ class Agent:
                 plan = await self._artifacts.plan(start.attempt.job, start.plan)
                 if start.kind in USER_KINDS:
                     await self._import_modules(start, plan)
+                elif ENV_BLOB in plan.large_blobs:
+                    # A job that was restored from a backup lacks the blob, but must still clean up.
+                    with contextlib.suppress(RequestRefused):
+                        await self._artifacts.large_blob(plan.job, plan.large_blobs[ENV_BLOB])
                 await self._artifacts.fetch_listing(start, plan)
                 await self._artifacts.load_outputs(start)
                 self._on_prepared(start, plan)
@@ -567,6 +575,7 @@ class Agent:
             self.config.cluster_dir,
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
             bytes_max=plan.attempt.log_bytes_max,
+            secrets=self._env_secrets(plan),
         )
         plan_file = blob_file(self._directory, start.plan)
         request = ipc.ImportModules(code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements)
@@ -594,7 +603,6 @@ class Agent:
         outputs = self._artifacts.cached_outputs(start)
         assert plan is not None and outputs is not None, start
 
-        limits = plan.attempt
         scratch = self._scratch[slot] = self._directory.below("scratch", start.attempt.job, f"slot-{slot}")
         split = ""
         if plan.listing is not None and plan.reads_split(start.attempt):
@@ -618,11 +626,16 @@ class Agent:
             temporary=self._directory.below("tmp", str(slot)),
             consecutive_failures=passed_on.pop() if passed_on else {},
         )
-        self._pool.run(slot, run, lambda: self._log(start, limits))
+        self._pool.run(slot, run, lambda: self._log(start, plan))
 
-    def _log(self, start: Start, limits: AttemptPlan) -> AttemptLog:
+    def _log(self, start: Start, plan: JobPlan) -> AttemptLog:
         directory = log_directory(self.config.cluster_dir, start.attempt)
-        return AttemptLog(self.config.cluster_dir, directory, bytes_max=limits.log_bytes_max)
+        return AttemptLog(
+            self.config.cluster_dir, directory, bytes_max=plan.attempt.log_bytes_max, secrets=self._env_secrets(plan)
+        )
+
+    def _env_secrets(self, plan: JobPlan) -> list[str]:
+        return secret_values({}, env=stored_env(plan.large_blobs, self._directory.below("blobs")))
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None:
         """Handle an attempt event from a slot. The core ignores tokens of dropped attempts."""
@@ -710,6 +723,7 @@ class Agent:
         """
         plan = self._artifacts.plan_of(failure_report.attempt.job)
         values = secret_values(plan.params if plan else {}, os.environ, {"token": self.config.cluster_token})
+        values += self._env_secrets(plan) if plan else []
         return msgspec.structs.replace(
             failure_report,
             message=sanitize(mask_values(failure_report.message, values)),
@@ -732,7 +746,7 @@ class Agent:
             return
         plan_file = blob_file(self._directory, start.plan)
         code_file = blob_file(self._directory, plan.code)
-        large_blobs = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
+        large_blobs = [blob_file(self._directory, blob) for name, blob in plan.large_blobs.items() if name != ENV_BLOB]
         if plan.listing is not None and plan.job not in self._jobs_with_replay_blobs:
             self._spawn(self._download_for_replay(BlobId(plan.job, plan.listing.whole)))
         if large_blobs or plan.listing is not None:

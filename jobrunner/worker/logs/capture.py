@@ -6,9 +6,11 @@ streams is kept in memory for failure reports. Files are created on the first wr
 
 import contextlib
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from jobrunner.protocol.secret_masking import mask_stream, mask_values
 from jobrunner.protocol.values import LogChunk
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.system.files import clamp_offset, make_directories
@@ -35,15 +37,24 @@ class Tail:
 class StreamLog:
     """The log file for one stream of an attempt: at most `bytes_max` bytes plus a truncation note."""
 
-    def __init__(self, cluster_dir: str, path: str, bytes_max: int, tail: Tail) -> None:
+    def __init__(self, cluster_dir: str, path: str, bytes_max: int, tail: Tail, secrets: Sequence[str]) -> None:
         self._cluster_dir = cluster_dir
         self._path = path
         self._remaining = bytes_max
         self._dropped = 0
         self._tail = tail
         self._file: BinaryIO | None = None
+        self._secrets = secrets
+        self._held = ""  # The end of the output so far, if the next write may complete it to a secret.
 
     def write(self, data: bytes) -> None:
+        """Write the data with its secrets masked. Raises OSError."""
+        if self._secrets:
+            text, self._held = mask_stream(self._held + os.fsdecode(data), self._secrets)
+            data = os.fsencode(text)
+        self._append(data)
+
+    def _append(self, data: bytes) -> None:
         """Write up to the size limit, and count the dropped bytes. Raises OSError."""
         self._tail.add(data)
         kept_data = data[: self._remaining]
@@ -56,6 +67,9 @@ class StreamLog:
             self._file.write(kept_data)
 
     def close(self) -> None:
+        with contextlib.suppress(OSError):
+            self._append(os.fsencode(mask_values(self._held, self._secrets)))
+        self._held = ""
         if self._file is not None:
             # A full disk must not crash the agent.
             with contextlib.suppress(OSError), self._file as file:
@@ -67,16 +81,25 @@ class StreamLog:
 class AttemptLog:
     """The log of one attempt, or of the import of a job's modules."""
 
-    def __init__(self, cluster_dir: str, directory: str, *, bytes_max: int, tail_bytes_max: int = TAIL_BYTES) -> None:
+    def __init__(
+        self,
+        cluster_dir: str,
+        directory: str,
+        *,
+        bytes_max: int,
+        tail_bytes_max: int = TAIL_BYTES,
+        secrets: Sequence[str] = (),
+    ) -> None:
+        self._secrets = secrets
         self._cluster_dir = cluster_dir
         self.directory = directory
         self.tail = Tail(tail_bytes_max)
-        self.stdout = StreamLog(cluster_dir, os.path.join(directory, "stdout"), bytes_max, self.tail)
-        self.stderr = StreamLog(cluster_dir, os.path.join(directory, "stderr"), bytes_max, self.tail)
+        self.stdout = StreamLog(cluster_dir, os.path.join(directory, "stdout"), bytes_max, self.tail, secrets)
+        self.stderr = StreamLog(cluster_dir, os.path.join(directory, "stderr"), bytes_max, self.tail, secrets)
 
     def tail_only(self) -> "AttemptLog":
         # Its streams write no files.
-        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0)
+        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0, secrets=self._secrets)
 
     def traceback(self, text: str) -> None:
         """Write the user's traceback next to the stream files. Raises OSError."""

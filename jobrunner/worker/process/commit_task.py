@@ -23,6 +23,7 @@ from jobrunner.data.storage.urls import is_local, is_object_store, local_path, s
 from jobrunner.engine.planner.plan import JobPlan, path_of_file
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.shipping.variables import stored_env
 from jobrunner.protocol.secret_masking import mask_values, secret_values
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult, Denial, Start, Winners
@@ -67,7 +68,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _HOST_SPECIFIC_ERRORS:
             raise StorageFailed(error.message, url=plan.output.url) from error
         outcome = CommitOutcome.REFUSED
-        detail = mask_values(str(error), secret_values(plan.params, os.environ))
+        detail = mask_values(str(error), secret_values(plan.params, os.environ, env=stored_env(plan.large_blobs)))
 
     return CommitTaskResult(start.attempt, start.token, outcome, detail, report=report)
 

@@ -34,6 +34,7 @@ from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, loa
 from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted, interrupt_for_memory
 from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
+from jobrunner.engine.shipping.variables import set_variables, stored_env
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners
@@ -250,7 +251,10 @@ class SlotProcess:
                 else:
                     self._plan = load_plan(run.plan)
 
-                # This slot runs the commit tasks of all jobs.
+                # This slot runs the commit tasks of all jobs, so it must not outlive the credentials of one.
+                env = stored_env(self._plan.large_blobs)
+                set_variables(env)
+                self._needs_new_process = bool(env)
                 with StorageOptions(self._plan.storage).applied():
                     return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
 

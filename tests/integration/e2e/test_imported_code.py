@@ -8,7 +8,6 @@ import os
 import sqlite3
 import subprocess
 import sys
-import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
@@ -250,12 +249,13 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
         decimal.getcontext().prec = 50
         def look(line):
             row = {"UNUSED": line}
-            variables = [os.environ.get("MODE"), os.getenv("RATE"), os.getenv("unused".upper()), os.environ["PATH"][:5]]
+            variables = [os.environ.get("MODE"), os.getenv("RATE"), os.getenv("absent".upper()), os.environ["PATH"][:5]]
             settings = [str(decimal.Decimal(2) / 3), np.geterr()["divide"], sys.getrecursionlimit(), time.timezone]
             yield "seen", json.dumps([*variables, *settings])
         job = Job(map=look)
     """
     main = """
+        del os.environ["RATE"]
         os.environ.update(MODE="strict", UNUSED="secret", PATH="/mine", TZ="UTC+3")
         decimal.setcontext(decimal.Context(prec=28, rounding=decimal.ROUND_DOWN))
         np.seterr(divide="raise")
@@ -265,10 +265,8 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
 
     done = project.start(top, main, style=style)
 
-    timezone = time.timezone if "TZ" in os.environ else 3 * 3600
-    expected = ["strict", None, None, os.environ["PATH"][:5], "0." + "6" * 28, "raise", 5000, timezone]
+    expected = ["strict", None, None, os.environ["PATH"][:5], "0." + "6" * 28, "raise", 5000, 3 * 3600]
     assert project.output()["seen"] == [expected] * TASKS, done.stderr
-    assert "tasks use this worker's environment variable PATH" in done.stderr
 
 
 @pytest.mark.parametrize(

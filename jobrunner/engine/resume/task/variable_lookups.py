@@ -1,5 +1,6 @@
 """Records which environment variables the user's code reads, so that `resume` notices a changed value.
 
+A task that needs a variable of the submitter also fails here. See `shipping/variables.py`.
 Python raises no audit event for these lookups, so they need a hook of their own.
 """
 
@@ -9,7 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
-from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.engine.shipping.loading.importing import is_installed, is_worker_importing
+from jobrunner.engine.shipping.variables import note_lookup
 
 # jobrunner and Ray set these for a task, so they differ between runs of an unchanged job.
 _SET_FOR_TASKS = frozenset(
@@ -42,6 +44,7 @@ def listen(on_lookup: Callable[[str], None]) -> None:
             name = os.fsdecode(key)
             if name not in _SET_FOR_TASKS:
                 on_lookup(name)
+                note_lookup(name, is_importing=is_worker_importing())
         return get_value(environment, key)
 
     environment_class.__iter__ = observed_iterate

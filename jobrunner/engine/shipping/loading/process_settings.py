@@ -7,22 +7,20 @@ import importlib
 import logging
 import os
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FunctionType, ModuleType
 from typing import Any
 
 from jobrunner.engine.shipping.loading.importing import warn
+from jobrunner.engine.shipping.variables import set_variables, unshared
 from jobrunner.support.bytecode import (
     lookups,
 )
 from jobrunner.support.system import portability
 
-logger = logging.getLogger(__name__)
-
 _DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
-_ENVIRONMENT_READERS = frozenset({"environ", "getenv", "expandvars"})
+_ENVIRONMENT_READERS = frozenset({"environ", "getenv"})
 
 
 def _read_decimal(decimal: ModuleType) -> tuple[object, ...]:
@@ -92,47 +90,40 @@ def apply_settings(settings: Mapping[str, object]) -> None:
 
 
 def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
-    """Return the environment variables that this program has set and that the functions read by name, including TZ.
+    """Return TZ, and the environment variables that this program has set and that the functions read by name.
 
-    Inherited variables, which often hold credentials, are never returned.
+    Other inherited variables, which often hold credentials, are never returned.
     """
-    lookups = {name for function in functions for name in _variables_read_by(function)}
-    if not lookups and "TZ" not in os.environ:
-        return {}
-    inherited = portability.initial_environment()
-    changed = {name: value for name, value in os.environ.items() if inherited.get(name) != value}
+    names = {name for function in functions for name in _variables_read_by(function)}
+    inherited = portability.initial_environment() if names else {}
     # setproctitle overwrites the initial environment, so trust it only if most of its names still exist.
     is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)
-    sent = {name: changed[name] for name in sorted(changed) if is_reliable and name in {*lookups, "TZ"}}
-    may_be_read = changed.keys() if None in lookups else changed.keys() & lookups
-    if unsent := sorted(may_be_read - sent.keys()):
-        advice = "if tasks need one, copy its value to a global"
-        logger.warning("environment variables that are not sent to workers: %.200s; %s", ", ".join(unsent), advice)
-    return {os.fsencode(name): os.fsencode(value) for name, value in sent.items()}
+    return {
+        os.fsencode(name): os.fsencode(value)
+        for name, value in sorted(os.environ.items())
+        if name == "TZ" or (is_reliable and name in names and inherited.get(name) != value)
+    }
 
 
 def apply_variables(variables: Mapping[bytes, bytes]) -> None:
-    """Set the result of `read_variables`, except for variables that this worker was started with."""
+    """Set the result of `read_variables`. Apart from TZ, the variables that this worker was started with stay."""
     if not variables:
         return
     inherited = portability.initial_environment()
     for encoded_name, encoded_value in variables.items():
         name = os.fsdecode(encoded_name)
         value = os.fsdecode(encoded_value)
-        if name not in inherited:
-            os.environ[name] = value
-        elif os.environ.get(name) != value and name != "CUDA_VISIBLE_DEVICES":
-            # Each task has its own GPUs.
-            warn(f"tasks use this worker's environment variable {name}, not the value that the submitter has set")
-    if b"TZ" in variables:
-        time.tzset()
+        if name not in inherited or name == "TZ":
+            set_variables({name: value})
+        elif os.environ.get(name) != value:
+            unshared[name] = os.environ.get(name)
 
 
-def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
-    """Yield the name in each lookup such as `os.getenv("NAME")`, or None if the name is computed."""
-    for reader, key in lookups(function.__code__, _ENVIRONMENT_READERS, function.__globals__):
-        # The argument of expandvars is a string with any number of names.
-        yield key if isinstance(key, str) and reader != "expandvars" else None
+def _variables_read_by(function: FunctionType) -> Iterator[str]:
+    """Yield the name in each lookup such as `os.getenv("NAME")`, unless it is computed."""
+    for _, key in lookups(function.__code__, _ENVIRONMENT_READERS, function.__globals__):
+        if isinstance(key, str):
+            yield key
 
 
 def read_log_levels(loggers: Iterable[logging.Logger]) -> dict[str, int]:

@@ -28,6 +28,7 @@ from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter
 from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.open_files import watch_globals
 from jobrunner.engine.shipping.loading.process_settings import apply_log_levels, apply_settings, apply_variables
+from jobrunner.engine.shipping.variables import refuse_missed, unshared
 from jobrunner.support.errors import NonRetryableError
 
 # A module name or class number, and an attribute path within it.
@@ -70,7 +71,7 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True):
     memory_writes: int = 0  # The changes that its in-memory databases have seen. The import must make as many.
 
 
-class SavedJob(msgspec.Struct, frozen=True, array_like=True):
+class SavedJob(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A job snapshot. `pickles` holds the picklable `values`, then the functions. Each may refer to earlier ones."""
 
     modules: list[SavedModule]
@@ -83,6 +84,7 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     variables: dict[bytes, bytes] = {}  # Environment variables.
     task_modules: list[str] = []  # The modules of the job that only its functions import.
     log_levels: dict[str, int] = {}  # By the name of the logger.
+    variable_names: list[bytes] = []  # Those of all environment variables of the submitter.
 
 
 def restore(encoded: bytes) -> Any:
@@ -149,6 +151,8 @@ class _Restorer(Fingerprinter):
 
     def run(self) -> Any:
         snapshot = self._snapshot
+        unshared.update({os.fsdecode(name): None for name in snapshot.variable_names if name not in os.environb})
+
         for module in snapshot.modules:
             # Create these first, because other modules may import them.
             if not module.is_importable:
@@ -286,7 +290,7 @@ class _Restorer(Fingerprinter):
             if is_taken or not value.fingerprint:
                 continue
             if self.fingerprint(candidate, is_ordered=not value.problem) == value.fingerprint:
-                self._check_memory_writes(value)
+                self._check_handles(value)
                 self._matched_objects[id(candidate)] = candidate
                 return candidate
 
@@ -298,7 +302,8 @@ class _Restorer(Fingerprinter):
                 return None
             if value.may_differ or self._is_incomparable(candidate):
                 self.fingerprint(candidate)
-                self._check_memory_writes(value)
+                self._check_handles(value)
+                refuse_missed()
                 consequence = "tasks use the one created by this worker's import"
                 warn(f"{value.name} cannot be compared with the submitter's value; {consequence}")
                 return candidate
@@ -312,8 +317,11 @@ class _Restorer(Fingerprinter):
             "function with functools.cache"
         )
 
-    def _check_memory_writes(self, value: SavedValue) -> None:
-        """Raise NonRetryableError if the object that was fingerprinted last lacks rows that the submitter's has."""
+    def _check_handles(self, value: SavedValue) -> None:
+        """Raise NonRetryableError if the object that was fingerprinted last may differ from the submitter's."""
+        # Unlike a lock, a connection may have been opened with the default of a variable that this worker lacks.
+        if self.handle is not None and self.handle.__module__ != "_thread":
+            refuse_missed()
         if self.memory_writes < value.memory_writes:
             raise NonRetryableError(
                 f"{value.name} has an in-memory SQLite database that the program changed after its import, which tasks "

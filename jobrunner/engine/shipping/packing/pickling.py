@@ -11,6 +11,7 @@ import linecache
 import os
 import pickle
 import sys
+import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -24,7 +25,7 @@ from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, ModuleSource, pack_code, pickle_code
+from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, ModuleSource, StoredPickle, pack_code, pickle_code
 from jobrunner.engine.shipping.distributions import versions_of
 from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in
@@ -34,6 +35,7 @@ from jobrunner.engine.shipping.packing.package_files import read_packages
 from jobrunner.engine.shipping.packing.side_files import read_side_files
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
+from jobrunner.engine.shipping.variables import resolve_env, store_env
 from jobrunner.support.errors import SpecError
 
 # Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
@@ -106,10 +108,12 @@ def pack_job(
         reuse_processes=job.keeps_processes,
         release=jobrunner.__version__,
     )
-    return _pack_with_values(job, bundle, snapshot, bytes_max=bytes_max)
+    return _pack_with_values(job, bundle, snapshot, spools, bytes_max=bytes_max)
 
 
-def _pack_with_values(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals, *, bytes_max: int) -> bytes:
+def _pack_with_values(
+    job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals, spools: BlobSpools, *, bytes_max: int
+) -> bytes:
     """Pickle the snapshot into the space that the rest of the bundle leaves, and return the packed bundle."""
     sizes = _sizes_by_name(bundle)
     used_bytes = sum(sizes.values()) + sum(map(len, bundle.texts.values()))
@@ -126,6 +130,13 @@ def _pack_with_values(job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals, 
     except Exception as error:
         # Pickling runs user-defined __reduce__ and __getstate__ methods.
         raise _unpicklable_job_error(job, error) from error
+
+    if job.env:
+        store_env(resolve_env(job.env), spools)
+        # A global may hold one of these secrets, which must stay out of the masters' log and backups.
+        spool = spools.create("<globals>")
+        offsets = spool.append([zlib.compress(pickled, 1)])
+        pickled = pickle_code(StoredPickle(spool.finish().reference(offsets)))
 
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):

@@ -445,6 +445,7 @@ class CapturedGlobals(Fingerprinter):
             variables=read_variables(self.functions()),
             task_modules=sorted(self._task_modules),
             log_levels=read_log_levels(value for value in self.values() if issubclass(type(value), logging.Logger)),
+            variable_names=sorted(os.environb),
         )
         return pickle_code(_PickledCall(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 

@@ -25,9 +25,9 @@ def test_only_names_in_lookups_are_shipped(caplog: pytest.LogCaptureFixture) -> 
     assert not caplog.messages
 
 
-def test_computed_name_triggers_warning(caplog: pytest.LogCaptureFixture) -> None:
-    assert read_variables([lambda name: os.getenv(name)]) == {}  # noqa: PLW0108 - the lookup must be in this function
-    assert "not sent to workers" in caplog.text and "BY_GET" in caplog.text
+def test_only_the_time_zone_is_shipped_for_a_computed_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TZ", "UTC")
+    assert read_variables([lambda name: os.getenv(name.upper())]) == {b"TZ": b"UTC"}
 
 
 def test_nothing_is_shipped_if_the_initial_environment_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
