@@ -45,7 +45,11 @@ GIVEN_JOB_ID_PATTERN = (
 
 
 class TaskId(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """One partition of one stage of a job."""
+    """One partition of one stage of a job.
+
+    `partition` is the task's number. Its `rank` and its `seed_name` derive from that, and so do its split and the
+    names of its parts (see `JobPlan`).
+    """
 
     job: JobId
     stage: StageName
@@ -53,6 +57,16 @@ class TaskId(msgspec.Struct, frozen=True, order=True, array_like=True):
 
     def __str__(self) -> str:
         return f"{self.job}/{self.stage}/{self.partition}"
+
+    @property
+    def rank(self) -> int:
+        """The place of the task's rows in the order of its stage's rows."""
+        return self.partition
+
+    @property
+    def seed_name(self) -> str:
+        """What makes the task's random numbers differ from those of the job's other tasks."""
+        return f"{self.stage} {self.partition}"
 
 
 class AttemptId(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):

@@ -30,10 +30,9 @@ def divide_input(
     from jobrunner.client.submission.input_check import StoredFiles
 
     split_request = SplitRequest(
-        workloads=workloads_of(request.graph),
+        workloads=workloads_of(request.graph, request.options["mappers"]),
         section=settings.input,
         slots=slots,
-        mappers=request.options["mappers"],
         slots_max=request.options["slots_max"],
         tasks_max=settings.limits.tasks_max,
     )

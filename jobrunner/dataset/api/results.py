@@ -64,6 +64,7 @@ from jobrunner.dataset.plan.nodes import (
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.graph.stages import JobGraph, graph_of
+from jobrunner.engine.planner.task_rules import TaskRules
 from jobrunner.engine.shipping.loading.importing import is_worker_importing
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.default_options import configured_options, with_defaults
@@ -195,7 +196,7 @@ class Runs:
     def __init__(self, node: Node, *, is_preview: bool = False) -> None:
         self._node = node
         self._is_preview = is_preview
-        self._last_run: tuple[CompiledPlan, JobResult] | None = None
+        self._last_run: tuple[CompiledPlan, JobResult, TaskRules] | None = None
 
     def write(
         self,
@@ -212,7 +213,7 @@ class Runs:
             job = deferred.to_job(format, **select_options(TaskOptions, options))
             result = _run(job, options)
             if deferred.compiled is not None:
-                self._remember(deferred.compiled, result)
+                self._remember(deferred.compiled, result, options)
             return result
 
     @traffic.planning()  # Counts the storage traffic of planning as part of the job's.
@@ -334,22 +335,24 @@ class Runs:
             if error.fields.get("is_output_denied") and not options.get("output"):
                 raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
             raise
-        self._remember(compiled, query.result)
+        self._remember(compiled, query.result, options)
         return query
 
-    def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
+    def _remember(self, compiled: CompiledPlan, result: JobResult, options: Mapping[str, Any]) -> None:
         # Otherwise there was nothing to run.
         if result.status.stages:
-            self._last_run = compiled, result
+            rules = TaskRules(compiled.graph, mappers=options.get("mappers"), reducers=options.get("reducers"))
+            self._last_run = compiled, result, rules
 
     def explain(self) -> str:
         if self._last_run is None:
             with default_storage().applied():
                 plan = resolve(as_planned_now(self._node), default_settings(), tolerated=UnreadableSourceError)
-                return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
-        compiled, result = self._last_run
+                compiled = compile_plan(plan, "rows", "arrow")
+                return Explanation("\n".join(_stage_lines(compiled, None, TaskRules(compiled.graph))))
+        compiled, result, rules = self._last_run
         advice = [f"advice: {hint}" for hint in (*result.status.advice, *schema_advice(compiled, result.status))]
-        return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
+        return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result, rules), *advice]))
 
 
 def _check_fits(result: JobResult, *, as_objects: bool) -> None:
@@ -476,7 +479,7 @@ def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
 # --- descriptions ----------------------------------------------------------------------------------------------------
 
 
-def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[str]:
+def _stage_lines(compiled: CompiledPlan, result: JobResult | None, rules: TaskRules) -> Iterator[str]:
     statuses = {}
     if result:
         statuses = {str(stage.name): stage for stage in result.status.stages}
@@ -488,6 +491,7 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
             yield f"    reads {', '.join(stage.parents)} ({stage.edge_kind.replace('_', '-')})"
         if stage.broadcasts:
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
+        yield f"    tasks: {rules.of(stage).reason}"
         if result is not None:
             status = statuses[stage.name]
             yield f"    {counted(status.tasks, 'task')}; {describe_totals(status)}"

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from jobrunner.dataset.operators.chain import Fused
 from jobrunner.dataset.plan.graph import fingerprint
 from jobrunner.engine.graph.stages import JobGraph, Stage, StageFunctions
-from jobrunner.engine.planner.workloads import shuffles_before_expensive_calls
+from jobrunner.engine.planner.task_rules import TaskRules
 
 
 def with_equal_stages_merged(graph: JobGraph) -> JobGraph:
@@ -21,7 +21,7 @@ def with_equal_stages_merged(graph: JobGraph) -> JobGraph:
     for stage in graph.stages:
         for name in (*stage.parents, *stage.broadcasts):
             readers[name].append(stage)
-    resized = shuffles_before_expensive_calls(graph)
+    rules = TaskRules(graph)
     split_sharers = {source.shares_splits_with for source in graph.sources}
 
     kept: dict[str, Stage] = {}
@@ -34,7 +34,7 @@ def with_equal_stages_merged(graph: JobGraph) -> JobGraph:
         first = stage.name
         if stage.name not in split_sharers and _may_merge(stage):
             shuffles = [reader for reader in readers[stage.name] if reader.is_reduce and stage.name in reader.parents]
-            partitions = frozenset(_partitions_of(reader, resized) for reader in shuffles)
+            partitions = frozenset(_partitions_of(reader, rules) for reader in shuffles)
             first = firsts.setdefault((_work_of(stage), partitions), stage.name)
 
         # A stage cannot have two edges from the same stage.
@@ -69,9 +69,9 @@ def _work_of(stage: Stage) -> Hashable:
     return formats, fingerprint((urls, options, replace(_function_of(stage), is_rescan=False)))
 
 
-def _partitions_of(reader: Stage, resized: set[str]) -> Hashable:
+def _partitions_of(reader: Stage, rules: TaskRules) -> Hashable:
     """Return all that decides how many partitions a reduce stage expects of its parents."""
-    return reader.tasks, reader.is_spread, reader.input_bytes, reader.reads_headers, reader.name in resized
+    return rules.of(reader), reader.is_spread, reader.input_bytes, reader.reads_headers
 
 
 def _have_common_stage(first: Sequence[Stage], second: Sequence[Stage]) -> bool:

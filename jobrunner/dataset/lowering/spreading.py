@@ -33,6 +33,7 @@ from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.splits import plan_splits
 from jobrunner.engine.planner.task_goals import SplitRequest
+from jobrunner.engine.planner.task_rules import Sizing, TaskRule
 from jobrunner.engine.planner.workloads import Workload
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.encoding.integers import divide_up
@@ -197,8 +198,9 @@ def _has_whole_file(files: Sequence[InputFile], format: FileInputFormat) -> bool
     if not 0 < len(large) < _SPLITS_MIN:
         return False
 
-    workload = Workload(format=unwrapped(format), calls_python=True, scan=scan_work_of(format))
-    request = SplitRequest(workloads=[workload], section=InputSection(), slots=lambda: 1, mappers=_REQUESTED_SPLITS)
+    rule = TaskRule(Sizing.GIVEN, tasks=_REQUESTED_SPLITS)
+    workload = Workload(format=unwrapped(format), rule=rule, calls_python=True, scan=scan_work_of(format))
+    request = SplitRequest(workloads=[workload], section=InputSection(), slots=lambda: 1)
     (splits,) = plan_splits(large, request, StoredFiles()).splits
     return len(splits) < _SPLITS_MIN
 

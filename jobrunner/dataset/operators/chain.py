@@ -333,4 +333,4 @@ class ChunksByFile(OperatorsByFile, frozen=True):
 
 def positions(branch: int) -> Iterator[bytes]:
     """Yield ascending keys, which follow those of earlier tasks and branches."""
-    return map(_POSITION.pack, repeat(branch), repeat(task().partition), count())
+    return map(_POSITION.pack, repeat(branch), repeat(task().rank), count())

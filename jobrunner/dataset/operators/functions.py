@@ -6,24 +6,24 @@ They are generators rather than `map` and `filter`, which would mistake a StopIt
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, starmap
+from itertools import chain
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches, value_types
+from jobrunner.data.formats.lazy_imports import arrow, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.operators.chain import Application, ToTypedRows, slices_of
 from jobrunner.dataset.operators.fields import blame
 from jobrunner.dataset.operators.origins import task_cursor, with_joined_origins
 from jobrunner.dataset.operators.records.copies import BATCH_RECORDS, copied_lists
+from jobrunner.engine.functions.calls import CallStyle, ResultGroups, make_calls
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.user_function import (
     AWAIT_HINT,
-    TimedCalls,
     UserFunction,
     items_of,
     prepare_callable,
@@ -96,16 +96,14 @@ class Apply(Application, frozen=True):
         timeout_s = self.policy.timeout_s if self.policy else 0.0
         prepared = prepare_with_isolation(self.function, self.method, prepare, timeout_s, self.limits)
         function = with_limits(prepared, self.limits)
-        calls = TimedCalls(function.call, function.label, returns_iterable=self.may_yield)
-
-        if function.is_concurrent:
-            results = self._apply_async(function, items)
-        elif self.policy is not None:
-            results = chain.from_iterable(self._apply_guarded(function, calls, items))
-        elif self.takes == "batches":
-            results = self.apply(calls.call, items)
-        else:
-            results = chain.from_iterable(starmap(self.apply, calls.runs(items)))
+        guard = self._guard(function)
+        style = CallStyle(
+            apply=self.apply,
+            may_yield=self.may_yield,
+            apply_and_copy=self._apply_and_copy if self.may_yield else None,
+            call_concurrently=partial(self._call_concurrently, function, guard),
+        )
+        results: Iterator[object] = chain.from_iterable(make_calls(function, style, [items], guard))
 
         # Report progress here, because the next operator may buffer all results.
         if self.may_yield:
@@ -138,27 +136,20 @@ class Apply(Application, frozen=True):
         if method is not None:
             yield from self.items_in(method())
 
-    def _guard(self, function: UserFunction) -> "ErrorGuard":
+    def _guard(self, function: UserFunction) -> "ErrorGuard | None":
+        if self.policy is None:
+            return None
         from jobrunner.engine.runtime.record_errors import ErrorGuard  # Lazy: it imports pyarrow.
 
-        assert self.policy is not None
         return ErrorGuard(self.policy, function.limits, dropped=self.dropped, set_up_again=function.set_up_again)
 
-    def _apply_guarded(
-        self, function: UserFunction, calls: TimedCalls, items: Iterator[object]
-    ) -> Iterator[Iterable[object]]:
-        from jobrunner.data.columns.arrow import copy_if_table
+    def _apply_and_copy(self, call: Callable[..., Any], items: Iterator[object]) -> Iterator[object]:
+        copy = arrow.copy_if_table if self.takes == "batches" else object_reuse.copy_if_mutable
+        return map(copy, self.apply(call, items))
 
-        def apply_and_copy(call: Callable[..., Any], records: Iterator[object]) -> Iterator[object]:
-            results = self.apply(call, records)
-            if self.takes == "batches":
-                return map(copy_if_table, results)
-            return map(object_reuse.copy_if_mutable, results)
-
-        apply = apply_and_copy if self.may_yield else self.apply
-        return self._guard(function).run(function, calls, apply, items, may_yield=self.may_yield)
-
-    def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
+    def _call_concurrently(
+        self, function: UserFunction, guard: "ErrorGuard | None", items: Iterator[object]
+    ) -> ResultGroups:
         # Lazy: asyncio is slow to import.
         from jobrunner.engine.runtime.async_calls import AsyncCalls
 
@@ -186,11 +177,10 @@ class Apply(Application, frozen=True):
             convert_result=lambda results: map(copy, results),
             convert_item=yielded,
             batches=takes_batches,
-            guard=self._guard(function) if self.policy else None,
+            guard=guard,
             reports_argument=True,
         )
-        for results in calls.run(map(copy, items)):
-            yield from results
+        yield from calls.run(map(copy, items))
 
 
 class Map(Apply, frozen=True):

@@ -214,7 +214,7 @@ class Receive(Operator, frozen=True):
             yield from chained(self.chain, _restored(group_runs, self.sent_form), self.sent_form, hook_calls)
 
         # The first task is empty only if all are. Even then, setup() and close() may give records.
-        if is_empty and task().partition == 0:
+        if is_empty and task().rank == 0:
             yield from chained(self.chain, iter(()), self.sent_form, hook_calls)
 
 

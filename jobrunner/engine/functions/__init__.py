@@ -7,6 +7,7 @@ context         the running attempt, `counter()` and `param()`; `task_context` h
 total_order     range partitioning
 keys            the order-preserving key encoding
 user_function   invocation of user functions and validation of their results
+calls           the loop that calls a function for each record, batch or group
 slot_state      what outlives a task: `setup_slot()` and the event loop
 timing          the time spent in each user function
 rate_limit      the schedule of calls under `rate_limit`

@@ -264,8 +264,14 @@ class Task:
         return self.attempt_id.attempt
 
     @property
+    def rank(self) -> int:
+        """The place of the task's rows among those of its stage. This property and the next five are internal."""
+        names_read.add(TASK_NUMBER)
+        return self.attempt_id.task.rank
+
+    @property
     def stage_tasks(self) -> int:
-        """The planned number of tasks of the stage. This property and the next four are internal."""
+        """The planned number of tasks of the stage."""
         # A resumed run may then reuse this task's output only if the count is the same.
         names_read.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)

@@ -247,7 +247,7 @@ def _draw_from_torch(generator: Any) -> int:
 
 def _derive_seed(base: object) -> int:
     assert _task is not None
-    digest = hashlib.sha256(f"{base} {_task.stage} {_task.partition}".encode()).digest()
+    digest = hashlib.sha256(f"{base} {_task.seed_name}".encode()).digest()
     return int.from_bytes(digest[:16])
 
 

@@ -5,8 +5,8 @@
                                                                           └─► SubmitJob, for the masters
 
 A JobRequest (request.py) is a stage graph with the options of one run. The planner gives each stage its number of
-tasks, and adds the side stages that write named outputs, or rows regrouped by partition directory. The plan embeds the
-submitter's settings, so all attempts of a job use the same values.
+tasks (task_rules.py), and adds the side stages that write named outputs, or rows regrouped by partition directory. The
+plan embeds the submitter's settings, so all attempts of a job use the same values.
 
 The package is pure: equal arguments produce equal plans. It must not depend on how a job is executed, or use sockets,
 disks or clocks.

@@ -25,8 +25,8 @@ from jobrunner.engine.planner.packing import Split
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
-from jobrunner.engine.planner.task_goals import small_task_count
-from jobrunner.engine.planner.workloads import is_expensive_stage, shuffles_before_expensive_calls, workloads_of
+from jobrunner.engine.planner.task_rules import Sizing, TaskRules
+from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.stage_graph import check_graph
@@ -305,10 +305,12 @@ class _StagePlanner:
         reducers = [stage for stage in self._graph.stages if stage.edge_kind is EdgeKind.SHUFFLE]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
-        tasks = min(request.options["mappers"] or small_task_count(slots), settings.limits.tasks_max)
-        resizable = {stage.name for stage in reducers if stage.is_spread or not self._has_given_reducers}
-        # For the stages that run or feed an expensive function.
-        self._tasks_min = dict.fromkeys(shuffles_before_expensive_calls(self._graph) & resizable, tasks)
+        self._rules = TaskRules(self._graph, mappers=request.options["mappers"], reducers=request.options["reducers"])
+        self._tasks_min = dict[str, int]()  # For the reduce stages that run or feed an expensive function.
+        for stage in reducers:
+            rule = self._rules.of(stage)
+            if rule.is_for_expensive_calls and (tasks := rule.tasks_min(lambda: slots)):
+                self._tasks_min[stage.name] = min(tasks, settings.limits.tasks_max)
         self._tasks = self._count_tasks(split_counts)
 
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
@@ -405,7 +407,7 @@ class _StagePlanner:
             edges=tuple(edges),
             output=stage.output or MAIN_OUTPUT,
             resources=stage_request(stage.resources, self._resources),
-            is_expensive=is_expensive_stage(self._graph, stage),
+            is_expensive=self._rules.is_expensive(stage),
             shuffle=self._shuffle_of(stage),
             side_partitions=self._side_partitions(stage),
             regroup_bytes=self._settings.output.regroup_bytes if is_regrouped else 0,
@@ -553,7 +555,7 @@ def build_job(
     not_promised = tuple(plan.output.not_promised)
     if request.limit:
         not_promised += (limit_note(request.limit),)
-    fills_slots = options["mappers"] or all(workload.fills_slots for workload in workloads_of(request.graph))
+    rules = [workload.rule for workload in workloads_of(request.graph, options["mappers"])]
 
     submit = SubmitJob(
         job=plan.job,
@@ -584,7 +586,7 @@ def build_job(
         operations={StageName(stage): name for stage, name in request.graph.operations.items()},
         uneven_calls={StageName(stage): _display_label(call) for stage, call in request.graph.uneven_calls.items()},
         labels={StageName(stage.name): _display_label(stage.label) for stage in request.graph.stages},
-        is_split_by_size=not fills_slots,
+        is_split_by_size=any(rule.sizing is Sizing.BY_SIZE for rule in rules),
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
         slots_max=options["slots_max"] or 0,

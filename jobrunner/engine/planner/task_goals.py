@@ -1,8 +1,6 @@
-"""How many map tasks each input of a job gets. The first row that matches applies.
+"""How many map tasks each input of a job gets, given its rule (see `task_rules.py`). The first matching row applies.
 
-`mappers` is given                    RequiredTasks   that many tasks, shared by the inputs
-an expensive function                 RequiredTasks   ten for each slot, so that an interruption loses little work
-`items=` or Files()                   RequiredTasks   a multiple of the slot count, even for a small input
+the rule has a minimum                RequiredTasks   at least that many, even for a small input
 a small input with `useful_tasks`     RequiredTasks   that many, up to two for each slot
 a dataset's Parquet files             PreferredTasks  a multiple of the slot count, if each task has enough to read
 less than one split for each slot     PreferredTasks  one for each slot, if each task has enough to read
@@ -18,6 +16,7 @@ from jobrunner.data.formats.inputs import FileSource
 from jobrunner.data.formats.read_context import ScanWork, opening_bytes
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.engine.planner.counts import SPLITS_PER_SLOT, TASKS_MAX_DIVISOR, small_split_bytes, split_bytes_for
+from jobrunner.engine.planner.task_rules import Sizing
 from jobrunner.engine.planner.workloads import Workload
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection, LimitsSection
@@ -31,17 +30,8 @@ _PYTHON_ROWS_MIN = 1 << 15  # or this many rows for a Python function.
 # If the work per byte is small, splits may be up to this many times the default size.
 _SPLIT_FACTOR_MAX = 4
 
-# An interrupted run loses one task per slot, which is then a tenth of the work.
-_SMALL_SPLITS_PER_SLOT = 10
-
 # Where the work does not follow the bytes, a second task for each slot evens it out.
 _UNEVEN_TASKS_PER_SLOT = 2
-
-# Each split may write a file, so a large cluster gets fewer splits per slot.
-_SMALL_SPLITS_MAX = 1_000
-
-# Smaller splits would often have no record.
-_SMALL_SPLIT_BYTES_MIN = 32
 
 # The stored size that is assumed for a row of Parquet whose footer has not been read.
 _ROW_BYTES = 8
@@ -77,7 +67,6 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
     workloads: Sequence[Workload]  # For each input, its format and the needs of the functions that process it.
     section: InputSection
     slots: Callable[[], int]  # Asks the masters, so it is called only if the splits depend on it.
-    mappers: int | None = None
     slots_max: int | None = None
     tasks_max: int = LimitsSection().tasks_max
 
@@ -96,15 +85,10 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     def tasks_min(self, workload: Workload, input_bytes: int | None = None) -> int | None:
         """Return the minimum number of tasks for an input, if it has a minimum."""
-        if self.mappers:
-            return divide_up(self.mappers, len(self.workloads))
-
-        # Only a slow workload needs all slots even for a small input.
-        if not workload.fills_slots:
-            return None
-        if workload.prefers_small_splits:
-            return small_task_count(self.usable_slots(), input_bytes)
-        return self.usable_slots()
+        if workload.rule.sizing is Sizing.GIVEN:
+            # The inputs share the tasks.
+            return divide_up(workload.rule.tasks, len(self.workloads))
+        return workload.rule.tasks_min(self.usable_slots, input_bytes)
 
     def scan_tasks(self, input_bytes: int, work: ScanWork, *, calls_python: bool = False) -> int:
         """Return the number of tasks for a dataset's scan of Parquet files, given the default split size."""
@@ -143,16 +127,17 @@ class GoalChooser:
     def choose(self, files: Sequence[InputFile], workload: Workload) -> TaskGoal:
         request = self._request
         input_bytes = bytes_to_split(files)
-        if request.mappers and self._job_bytes:
-            file_tasks = request.mappers - self._non_file_tasks
+        rule = workload.rule
+        if rule.sizing is Sizing.GIVEN and self._job_bytes:
+            file_tasks = rule.tasks - self._non_file_tasks
             return RequiredTasks(max(1, round(file_tasks * input_bytes / self._job_bytes)))
         tasks_min = request.tasks_min(workload, input_bytes)
         if tasks_min is None:
-            useful_slots = 0 if request.has_custom_split_bytes else request.limit_to_slots(workload.useful_tasks)
+            useful_slots = 0 if request.has_custom_split_bytes else request.limit_to_slots(rule.tasks)
             if useful_slots > max(1, input_bytes // TASK_BYTES_MIN):
-                return RequiredTasks(min(workload.useful_tasks, _UNEVEN_TASKS_PER_SLOT * useful_slots))
+                return RequiredTasks(min(rule.tasks, _UNEVEN_TASKS_PER_SLOT * useful_slots))
             return self._choose_for_idle_slots(files, workload, input_bytes)
-        if request.mappers:
+        if rule.sizing is Sizing.GIVEN:
             # All files are empty, so the inputs get equal shares.
             return RequiredTasks(tasks_min)
         tasks_for_bytes = divide_up(input_bytes, self._split_bytes)
@@ -179,14 +164,6 @@ class GoalChooser:
         return PreferredTasks(tasks)
 
 
-def small_task_count(slots: int, input_bytes: int | None = None) -> int:
-    """Return the number of tasks for an expensive function, which is a multiple of `slots`."""
-    tasks_max = _SMALL_SPLITS_MAX
-    if input_bytes is not None:
-        tasks_max = min(tasks_max, input_bytes // _SMALL_SPLIT_BYTES_MIN)
-    return slots * max(1, min(_SMALL_SPLITS_PER_SLOT, tasks_max // slots))
-
-
 def effective_settings(files: Sequence[InputFile], request: SplitRequest) -> InputSection:
     """Adapt the limits of a split to the job. A limit that the user has set stays as it is."""
     section = request.section
@@ -199,7 +176,8 @@ def effective_settings(files: Sequence[InputFile], request: SplitRequest) -> Inp
     if split_bytes == default.split_bytes and all(workload.shuffles_every_pair for workload in request.workloads):
         # Without a combiner, large splits have no benefit.
         split_bytes = small_split_bytes(bytes_to_split(files))
-    if request.mappers and section.split_files_max == default.split_files_max:
+    has_given_tasks = any(workload.rule.sizing is Sizing.GIVEN for workload in request.workloads)
+    if has_given_tasks and section.split_files_max == default.split_files_max:
         section = replace(section, split_files_max=_FILES_UNLIMITED)
     return replace(section, split_bytes=split_bytes)
 

@@ -2,9 +2,8 @@
 
     InputReader ─► records, batches ... ─► adapter ─► the function's results
 
-A stage function is called once with the whole input. For any other function, an adapter makes the calls: one for each
-record or batch, sequentially or concurrently. Adapters yield whole iterables of results, which `itertools.chain`
-flattens, so that no Python code of ours runs for each result.
+A stage function is called once with the whole input. For any other function, an adapter has `make_calls` call it for
+each record or batch.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -17,10 +16,11 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import copy_pair_if_mutable
+from jobrunner.engine.functions.calls import CallStyle, ResultGroups, make_calls
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.traits import FunctionTraits
-from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
+from jobrunner.engine.functions.user_function import UserFunction, items_of
 from jobrunner.engine.runtime.cursor import BatchPositions, RecordCursor
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
 from jobrunner.engine.runtime.progress import Steps, with_progress
@@ -29,8 +29,6 @@ from jobrunner.engine.shipping.loading.input_paths import refuse_package_paths
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.engine.shuffle.timing import phased
 from jobrunner.support.spec.error_policy import ErrorPolicy
-
-_ResultGroups = Iterator[Iterable[Any]]
 
 
 class InputReader:
@@ -126,79 +124,80 @@ def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy
     return chain.from_iterable(_result_groups(function, reader, policy))
 
 
-def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
+def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> ResultGroups:
     reporting_progress = partial(with_progress, progress=reader.task.progress)
     yield reporting_progress(function.run_setup())
 
-    if function.is_concurrent:
-        yield from _call_concurrently(function, reader, policy)
-    elif function.traits.is_stage_function:
-        call = TimedCalls(function.call, function.label, returns_iterable=True).call
-        # With Count(), a function may yield keys without values.
-        allows_bare_keys = function.allows_bare_keys
-        yield reporting_progress(items_of(call(reader.read(function.traits)), allows_bare_keys=allows_bare_keys))
-    elif function.traits.takes != "records":
-        call = TimedCalls(function.call, function.label, returns_iterable=False).call
-        yield from (function.items(call(batch)) for batch in reader.read(function.traits))
-    elif policy is not None:
-        yield from _call_per_record_guarded(
-            function, reader, ErrorGuard(policy, function.limits, set_up_again=function.set_up_again)
-        )
+    guard = ErrorGuard(policy, function.limits, set_up_again=function.set_up_again) if policy else None
+    if function.traits.is_stage_function:
+        yield from make_calls(function, _style_for_splits(function, reader), [[reader.read(function.traits)]])
+    elif function.traits.takes == "records":
+        yield from _call_per_record(function, reader, guard)
     else:
-        yield from _call_per_record(function, reader)
+        yield from make_calls(function, _style_for_batches(function), [reader.read(function.traits)])
 
     reader.leave()
     yield reporting_progress(function.run_close())
 
 
-def _call_per_record(function: UserFunction, reader: InputReader) -> _ResultGroups:
-    reporting_progress = partial(with_progress, progress=reader.task.progress)
-    calls = TimedCalls(function.call, function.label, returns_iterable=True)
-    for step in reader.steps():
-        # The step size drops to 1 if records are slow to process.
-        is_slow = length_hint(step) == 1
-        # For a sample of the records, `call` is a timed wrapper.
-        for call, records in calls.runs(step):
-            if function.is_plain_generator:
-                pairs = chain.from_iterable(map(call, records))
-            else:
-                pairs = chain.from_iterable(function.results(call, records))
-            if is_slow:
-                yield reporting_progress(pairs)
-            else:
-                yield pairs
+def _call_per_record(function: UserFunction, reader: InputReader, guard: ErrorGuard | None) -> ResultGroups:
+    is_slow = False
 
+    def steps() -> Iterator[Iterator[object]]:
+        nonlocal is_slow
+        for step in reader.steps():
+            # The step size drops to 1 if records are slow to process.
+            is_slow = length_hint(step) == 1
+            yield step
 
-def _call_per_record_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _ResultGroups:
-    def pairs_of(call: Callable[[object], object], records: Iterator[object]) -> Iterator[Any]:
+    def apply(call: Callable[[object], Any], records: Iterator[object]) -> Iterator[Any]:
+        results = map(call, records) if function.is_plain_generator else function.results(call, records)
+        pairs = chain.from_iterable(results)
+        return with_progress(pairs, reader.task.progress) if is_slow else pairs
+
+    def apply_and_copy(call: Callable[[object], object], records: Iterator[object]) -> Iterator[Any]:
         for record in records:
             yield from map(copy_pair_if_mutable, function.items(call(record)))
 
-    calls = TimedCalls(function.call, function.label, returns_iterable=True)
-    return guard.run(function, calls, pairs_of, chain.from_iterable(reader.steps()))
+    call_concurrently = partial(_call_concurrently, function, guard)
+    style = CallStyle(apply=apply, apply_and_copy=apply_and_copy, call_concurrently=call_concurrently)
+    return make_calls(function, style, steps(), guard)
 
 
-def _call_concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
+def _style_for_batches(function: UserFunction) -> CallStyle:
+    def apply(call: Callable[[object], object], batches: Iterator[object]) -> Iterator[Any]:
+        for batch in batches:
+            yield from function.items(call(batch))
+
+    return CallStyle(apply=apply, may_yield=False, call_concurrently=partial(_call_concurrently, function, None))
+
+
+def _style_for_splits(function: UserFunction, reader: InputReader) -> CallStyle:
+    def apply(call: Callable[[object], object], splits: Iterator[object]) -> Iterator[Any]:
+        (split,) = splits
+        # With Count(), a function may yield keys without values.
+        results = items_of(call(split), allows_bare_keys=function.allows_bare_keys)
+        return with_progress(results, reader.task.progress)
+
+    return CallStyle(apply=apply, call_concurrently=partial(_call_concurrently, function, None))
+
+
+def _call_concurrently(function: UserFunction, guard: ErrorGuard | None, arguments: Iterator[object]) -> ResultGroups:
     """Yield the results of async calls in input order, with the cursor at the corresponding input record."""
     # Lazy: asyncio is slow to import.
     from jobrunner.engine.runtime.async_calls import AsyncCalls
 
-    arguments: Iterable[object]
     if function.traits.takes == "records":
         calls = AsyncCalls(
             function,
             convert_result=lambda result: map(copy_pair_if_mutable, function.items(result)),
             convert_item=lambda pair: (copy_pair_if_mutable(pair),),
-            guard=ErrorGuard(policy, function.limits, set_up_again=function.set_up_again) if policy else None,
+            guard=guard,
         )
-        arguments = chain.from_iterable(reader.steps())
     else:
 
         def copied_tables(result: object) -> Iterable[Any]:
             return map(copy_if_table, function.items(result))
 
         calls = AsyncCalls(function, convert_result=copied_tables, convert_item=copied_tables, batches=True)
-        arguments = reader.read(function.traits)
-    if function.traits.is_stage_function:
-        arguments = [reader.read(function.traits)]
     return calls.run(arguments)

@@ -27,6 +27,7 @@ from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
+from jobrunner.engine.functions.calls import Application, ResultGroups
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state
@@ -50,8 +51,6 @@ _JITTER = 0.25
 _jitter = random.SystemRandom()
 
 Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
-Application = Callable[[Callable[..., Any], Iterator[object]], Iterable[Any]]  # The same for a function and records.
-ResultGroups = Iterator[Iterable[Any]]  # The results of each call, in the order of the input.
 
 
 class RecordCall(msgspec.Struct, eq=False):

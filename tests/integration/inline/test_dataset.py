@@ -147,7 +147,7 @@ def test_class_is_set_up_once_per_slot_and_closed_after_a_limit(tmp_path: Path) 
     result = scaled.write_text(tmp_path / "out", inline=True, mappers=3)
     assert (list(result.results()), result.counters["loads"], result.counters["closes"]) == (["0", "10"], 1, 3)
     (workload,) = workloads_of(jr.read_text("a").map(parse).map(Scale).to_job()._graph.compiled())
-    assert workload.fills_slots
+    assert workload.rule.tasks_min(lambda: 4) >= 4
 
 
 def test_async_functions_overlap_and_keep_order() -> None:

@@ -184,7 +184,7 @@ class AddPositions(OnBatches, frozen=True):
     branch: int
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        position = (self.branch << _BRANCH_SHIFT) + (task().partition << _TASK_SHIFT)
+        position = (self.branch << _BRANCH_SHIFT) + (task().rank << _TASK_SHIFT)
         for batch in items:
             positions = np.arange(position, position + len(batch))
             position += len(batch)
@@ -251,7 +251,7 @@ class RowNumbers(Operator, frozen=True):
         return np.concatenate([numbers_of(batch.column(name)) for batch in broadcast([self.edge])])
 
     def first_row_index(self) -> int:
-        earlier_tasks = np.searchsorted(self.gathered("branch"), self.branch) + task().partition
+        earlier_tasks = np.searchsorted(self.gathered("branch"), self.branch) + task().rank
         return int(self.gathered("rows")[:earlier_tasks].sum())
 
 

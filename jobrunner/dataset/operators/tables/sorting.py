@@ -185,7 +185,7 @@ def _positions(branch: int, progress: Floats) -> Floats:
     A position is `branch`, the index of an input of a union, plus a fraction. It is not a row number, because the
     sampling stage may have different splits than the sort.
     """
-    return branch + (task().partition + progress) / task().stage_tasks
+    return branch + (task().rank + progress) / task().stage_tasks
 
 
 class SampleKeys(Partitioner, frozen=True):
@@ -233,7 +233,7 @@ def _sample_indexes(numbers: Integers, stride: int) -> Integers:
     Multiples of the golden ratio are evenly spread but have no period, so periodic keys do not bias the sample. Each
     task uses a different offset, or tasks with sorted rows would all sample the same quantiles.
     """
-    origin = np.uint64(task().partition * _TASK_OFFSET_STEP % (1 << 64))
+    origin = np.uint64(task().rank * _TASK_OFFSET_STEP % (1 << 64))
     fractions = numbers.astype(np.uint64) * _GOLDEN_RATIO + origin
     return np.flatnonzero(fractions <= np.uint64((1 << 64) // stride - 1))
 

@@ -17,9 +17,10 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, number_column
+from jobrunner.engine.functions.calls import CallStyle, make_calls
 from jobrunner.engine.functions.keys import Zones, by_instant, has_native_order
 from jobrunner.engine.functions.timing import timed_as_input
-from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
+from jobrunner.engine.functions.user_function import UserFunction, items_of
 from jobrunner.engine.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
 from jobrunner.engine.shuffle.kernels.fold import group_starts
 from jobrunner.engine.shuffle.kernels.sorting import sort_order
@@ -170,13 +171,12 @@ class GroupIterator:
         return chain.from_iterable(self._results(function, iter([groups])))
 
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
-        calls = TimedCalls(function.call, function.label, returns_iterable=True)
         skips_validation = function.is_plain_generator
         # The number of values until the current step ends.
         values_left = self._step
 
-        # `call` is timed for a sample of groups.
-        for call, groups in calls.runs(chain.from_iterable(all_groups)):
+        def apply(call: Callable[..., Any], groups: Iterator[Any]) -> Iterator[Iterable[object]]:
+            nonlocal values_left
             for key, source, size in groups:
                 values_left -= size
                 if values_left < 0:
@@ -200,6 +200,8 @@ class GroupIterator:
                     yield items_of(call(key, values))
                     ended.append(True)
                 values.items = _EXPIRED
+
+        return chain.from_iterable(make_calls(function, CallStyle(apply=apply), [chain.from_iterable(all_groups)]))
 
     def _groups(
         self, batches: Iterator[pa.RecordBatch], sorter: GroupSorter | None

@@ -65,7 +65,7 @@ def test_long_keys_are_thinned_to_fit_in_memory(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_tasks_with_sorted_rows_sample_different_quantiles(monkeypatch: pytest.MonkeyPatch) -> None:
-    current = SimpleNamespace(stage_tasks=4_096, reducers_max=REDUCERS, partition=0)
+    current = SimpleNamespace(stage_tasks=4_096, reducers_max=REDUCERS, rank=0)
     monkeypatch.setattr(repartition, "task", lambda: current)
     keys = np.arange(16_000)
     rows = pa.record_batch({"key": [key.to_bytes(2) for key in keys.tolist()]})
@@ -79,7 +79,7 @@ def test_tasks_with_sorted_rows_sample_different_quantiles(monkeypatch: pytest.M
 
 
 def test_dataset_samples_enough_for_its_reducers(monkeypatch: pytest.MonkeyPatch) -> None:
-    current = SimpleNamespace(stage_tasks=8, reducers_max=REDUCERS, partition=0)
+    current = SimpleNamespace(stage_tasks=8, reducers_max=REDUCERS, rank=0)
     monkeypatch.setattr(sorting, "task", lambda: current)
     keys = np.random.default_rng(1).permutation(1_000_000)
     sample = []
