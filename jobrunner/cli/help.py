@@ -10,7 +10,7 @@ _OPTION_SECTIONS = {
     "Everyday options": "--output --input --param --mode --input-format --output-format --resume --json",
     "Trying a job out": "--limit --inline",
     "Scheduled runs": "--job-id --incremental --on-changed --per-run --max-error-rate",
-    "Parallelism and resources": "--mappers --reducers --cpus --memory --gpus --concurrency --rate-limit",
+    "Parallelism and resources": "--mappers --reducers --cpus --memory --gpus --expensive --concurrency --rate-limit",
     "Files and packages": "--file --archive --requirements --check-versions --env",
     "Resuming": "--checkpoint --depends-on --ignore-code-changes",
     "A cluster for this job": "--workers --slots --masters --ray --ray-address",

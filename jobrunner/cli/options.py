@@ -144,6 +144,9 @@ def _job_overrides(
         typer.Option("--memory", metavar="SIZE", help="Memory per task, such as 4GiB.  [default: one slot's share]"),
     ] = None,
     gpus: Annotated[float | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
+    expensive: Annotated[
+        bool | None, typer.Option("--expensive", help="Map and reduce are slow or paid for, so use small tasks.")
+    ] = None,
     concurrency: Annotated[
         int | None,
         typer.Option("--concurrency", metavar="N", help="Calls of map in flight per task.  [default: 16 if async]"),

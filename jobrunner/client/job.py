@@ -15,12 +15,18 @@ from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.engine.functions.aggregate import Aggregate, check_aggregate, is_fold
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import Count, First, Identity, Max, Min, Sum
+from jobrunner.engine.functions.reducers import Count, First, Identity, Max, Min, Sum, is_built_in_reducer
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import is_async, is_batch, is_fused, is_stage_function
 from jobrunner.engine.functions.user_function import check_constructor
 from jobrunner.engine.graph.builder import GraphBuilder, label_of
-from jobrunner.engine.graph.limits import check_call_limits, check_timeout, read_resource_request, read_retry_delay
+from jobrunner.engine.graph.limits import (
+    check_call_limits,
+    check_timeout,
+    read_expensive,
+    read_resource_request,
+    read_retry_delay,
+)
 from jobrunner.engine.graph.stages import (
     ROLES,
     IncrementalOptions,
@@ -67,6 +73,8 @@ class Step:
         concurrency: Calls of `map` that may be in flight in each task. Defaults to 16 if it is `async def`. Otherwise
             it defaults to 1, and concurrent calls run in threads.
         rate_limit: Calls of `map` per second, in all tasks together, including retries and speculative attempts.
+        expensive: Calls of `map` and `reduce` are slow or paid for, and independent of each other. They get small
+            tasks, which use all slots and of which a fault loses few.
 
     Raises:
         SpecError: An argument is invalid, or the arguments are incompatible.
@@ -79,6 +87,7 @@ class Step:
     sort_values: bool = False
     concurrency: int | None = None
     rate_limit: float | None = None
+    expensive: bool = False
 
     def __post_init__(self) -> None:
         if not callable(self.map):
@@ -230,6 +239,7 @@ class Job(JobDefinition):
         concurrency: As in `Step`, for all async map functions, or for the job's only map function if none is async.
         rate_limit: Calls per second in the whole job, including retries and speculative attempts. It limits all async
             map functions together, or all map functions if none is async. A Step can set its own limit instead.
+        expensive: As in `Step`, for all steps.
 
     Raises:
         SpecError: An argument is invalid, or the arguments are incompatible.
@@ -270,6 +280,7 @@ class Job(JobDefinition):
     reuse_processes: bool | UnsetType = UNSET
     concurrency: int | None = None
     rate_limit: float | None = None
+    expensive: bool = False
     _graph: JobGraph = field(init=False, repr=False, compare=False)
 
     @public_call
@@ -383,6 +394,7 @@ class Job(JobDefinition):
         for number, (step, step_maps) in enumerate(zip(steps, maps, strict=True), 1):
             prefix = f"{number}-" if len(steps) > 1 else ""
             limits = self._limits_of(step, number, step_maps, has_async=has_async)
+            is_expensive = limits is not None and limits.is_expensive
             if all(function is step_maps[0] for function in step_maps):
                 functions = StageFunctions(step_maps[0], limits=limits)
             else:
@@ -391,6 +403,8 @@ class Job(JobDefinition):
             label = label_of(*step_maps, step.combine)
             last_stage = builder.add(Stage(f"{prefix}map", functions, sources=sources, parents=parents, label=label))
             if step.reduce is not None:
+                has_one_reader = bool(sources) and all(sources[0].has_same_reader(other) for other in sources[1:])
+                has_expensive_reduce = is_expensive and not is_built_in_reducer(step.reduce)
                 last_stage = builder.reduce(
                     f"{prefix}reduce",
                     step.reduce,
@@ -399,7 +413,9 @@ class Job(JobDefinition):
                     partition=step.partition,
                     sort_values=step.sort_values,
                     may_coalesce=step.partition is None,
-                    samples_input=bool(sources) and all(sources[0].has_same_reader(other) for other in sources[1:]),
+                    # A sample in the submitter would make some of the calls twice.
+                    samples_input=has_one_reader and not is_expensive,
+                    limits=CallLimits(is_expensive=True) if has_expensive_reduce else None,
                 )
 
             sources = ()
@@ -424,6 +440,7 @@ class Job(JobDefinition):
             concurrency=concurrency,
             in_threads=are_blocking and concurrency > 1,
             retry_delay_s=read_retry_delay(self.retry_delay, retries=self.retries),
+            is_expensive=read_expensive(step.expensive) | read_expensive(self.expensive),
         )
 
         if step.rate_limit is not None:
@@ -510,6 +527,10 @@ class GraphJob(Job):
                 raise SpecError(
                     f"{name}= cannot be used for a whole dataset; pass it to one call, as in map(fn, {name}=10)"
                 )
+        if self.expensive:
+            raise SpecError(
+                "expensive= cannot be used for a whole dataset; pass it to one call, as in map(fn, expensive=True)"
+            )
         if any(map(is_fused, maps)):
             fix = "pass it to one call of map(), flat_map() or filter()"
             refuse_policy(error_policy(self.on_error, self.retries, self.timeout), f"for a whole dataset; {fix}")

@@ -11,10 +11,12 @@ from statistics import median
 
 import msgspec
 
+from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.status import Advice, FunctionSeconds, JobSkew, JobStatus, StageStatus, TaskResources
 from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import SlowFunction
 from jobrunner.support.error_text import counted
-from jobrunner.support.spec.notes import FALLBACK_ROLE, INSTALL_PHASE
+from jobrunner.support.spec.notes import FALLBACK_ROLE, FUNCTION_CHARS_MAX, INSTALL_PHASE
 
 # Jobs, tasks and pauses shorter than this get no advice.
 LONG_MS = 5_000
@@ -99,7 +101,9 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
 _Finding = tuple[float, Advice]  # The weight and the advice.
 
 
-def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice, ...]:
+def advise(
+    status: JobStatus, timeline: Timeline | None = None, slow_function: SlowFunction | None = None
+) -> tuple[Advice, ...]:
     """Return the most important advice. Without a `timeline`, as for a short job, it covers only functions."""
     findings = []
     if timeline is not None:
@@ -111,6 +115,8 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
         advice.insert(0, slowest)
     if timeline is not None and (uneven := _uneven_calls(timeline)):
         advice.insert(0, uneven)
+    if slow_function is not None:
+        advice.insert(0, _expensive_advice(slow_function))
     return tuple(advice[:_SHOWN_MAX])
 
 
@@ -162,6 +168,19 @@ def _uneven_calls(timeline: Timeline) -> Advice | None:
             remedy = "Rows from your own code stay in their task. To spread them, call repartition() before this step."
             return Advice(kind="uneven_calls", finding=finding, remedy=remedy)
     return None
+
+
+def _expensive_advice(function: SlowFunction) -> Advice:
+    finding = f"{sanitize(function.name[:FUNCTION_CHARS_MAX])} takes {function.record_ms:,} ms for each record."
+    remedy = (
+        "If its calls are independent, give it expensive=True, so that it uses all slots and a fault costs little. "
+        "Its calls then run at the same time, and any state starts afresh in each task."
+    )
+    if function.earlier:
+        earlier = sanitize(function.earlier[:FUNCTION_CHARS_MAX])
+        remedy += f" If an earlier function of its stage keeps state ({earlier}), call repartition() between them."
+    # Clients warn of this kind at once. Those of 0.1.0 would refuse a status with a new kind.
+    return Advice(kind="uneven_calls", finding=finding, remedy=remedy)
 
 
 def _waits_for_one_task(stage: StageStatus, skew: JobSkew | None, timeline: Timeline) -> bool:

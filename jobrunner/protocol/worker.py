@@ -46,6 +46,14 @@ class Registration(Message, frozen=True):
     heartbeat_ms: int
 
 
+class SlowFunction(Value, frozen=True):
+    """A function that should have `expensive=True`. `earlier` names those before it in its stage."""
+
+    name: str
+    record_ms: Natural
+    earlier: str
+
+
 class HeldAttempt(Value, frozen=True, omit_defaults=True):
     """An attempt that is queued or running on the worker, or whose report is not yet acknowledged."""
 
@@ -55,6 +63,9 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
     delay: str = ""  # The wait reason, if remote storage or a package installation is delaying the attempt.
     is_receiving: bool = False  # It waits for the network to deliver its input.
+    # The remaining fields are set only if `Start.reports_pace`.
+    is_stalled: bool = False  # It has made no progress for most of its run time.
+    slow_function: SlowFunction | None = None
 
 
 class WorkerHeartbeat(Message, frozen=True):
@@ -368,7 +379,7 @@ def combine_digests(digests: Sequence[int]) -> int:
 
 
 class EarlierAttempt(Value, frozen=True, array_like=True):
-    """A finished attempt whose output must be copied from a draining worker, and the address of that worker."""
+    """A finished attempt whose output must be copied or converted, and the address of the worker that has kept it."""
 
     token: Token
     address: str
@@ -392,6 +403,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     needs_fresh_process: bool = False  # What other tasks have left in a process must not count toward its memory.
     suspects_gpu: bool = False  # If its last calls all fail, it fails too, so that another GPU gets their records.
     is_pipelined: bool = False  # Stages of its job overlap, so their attempts alternate.
+    reports_pace: bool = False  # The leader knows the fields of `HeldAttempt` that masters of 0.1.0 would refuse.
 
     @property
     def schema_bytes(self) -> int:

@@ -86,3 +86,16 @@ def test_resumed_job_reuses_the_work_before_its_bug(cluster: LocalCluster, sales
     result = totals.map(dict).write_json(tmp_path / "out", cluster=cluster.directory, resume=True)
     assert result.status.stages[0].reused == 1
     assert sorted(row["cents"] for row in jr.open_output(tmp_path / "out")) == [0, 700, 750, 2000]
+
+
+def test_mistake_after_an_expensive_function_repeats_no_call(cluster: LocalCluster, tmp_path: Path) -> None:
+    def ask(id: int) -> dict[str, int]:
+        with (tmp_path / "calls").open("a") as calls:
+            calls.write(".")
+        return {"answer": id}
+
+    answers = jr.from_items(range(4)).map(ask, expensive=True)
+    with pytest.raises(jr.TaskError, match="anser"):
+        answers.select("anser").write_json(tmp_path / "out", cluster=cluster.directory)
+    answers.select("answer").write_csv(tmp_path / "out", cluster=cluster.directory, resume=True)
+    assert (tmp_path / "calls").read_text() == "...."

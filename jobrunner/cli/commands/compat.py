@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 # `limit` would have no effect on mrjob's `mapper_raw`, which opens its input file itself.
 _OMITTED_OPTIONS = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
-    "rate_limit", "resume", "ignore_code_changes", "depends_on", "limit",
+    "expensive", "rate_limit", "resume", "ignore_code_changes", "depends_on", "limit",
 )  # fmt: skip
 _MRJOB = Extra("mrjob", ("mrjob", "pipes", "distutils"))
 

@@ -88,7 +88,7 @@ class LocalTasks(ABC):
             yield LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
 
     def _run_stages(self, run: Callable[..., MapResult | OutputResult], attempts: LocalAttempts, plan: JobPlan) -> None:
-        """Run the stages in order. As on a cluster, a task runs again if a later task widens the output schema."""
+        """Run the stages in order. As on a cluster, a task gets another attempt if a later one widens the schema."""
         schemas = dict[str, str]()
 
         def run_and_record(attempt: AttemptId) -> MapResult | OutputResult:
@@ -167,6 +167,7 @@ class LocalJob(LocalTasks):
 
     def run(self, plan: JobPlan) -> None:
         with self._worker_environment(), self._attempts(plan) as attempts:
+            attempts.converts_parts = plan.final_tasks > 1 and plan.resume is None
             if self._job.keeps_processes:
                 # The job allows its functions to keep state between tasks.
                 with self._isolation.process(), new_slot():

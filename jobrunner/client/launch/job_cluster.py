@@ -65,11 +65,11 @@ def prepare_on_ray(request: JobRequest, settings: Settings, cluster: "EmbeddedCl
         return prepare(keyed, settings, slots=lambda: slots.count, spans_hosts=lambda: slots.spans_hosts, stores=stores)
 
 
-def _work_on_ray(cluster: "EmbeddedCluster", user: str, output: str) -> ClusterStores:
+def _work_on_ray(cluster: "EmbeddedCluster", user: str, output: str, is_resuming: bool) -> ClusterStores | None:
     """Return the finished work on the workers that an earlier run of this program has left."""
     with _connect(cluster) as remote:
-        stores = remote.work_stores(user, output)
-    return msgspec.structs.replace(stores, advice=_advice_on_ray())
+        stores = remote.earlier_work(user, output, is_resuming)
+    return stores and msgspec.structs.replace(stores, advice=_advice_on_ray())
 
 
 def _advice_on_ray() -> str:
@@ -85,7 +85,7 @@ def _connect(cluster: "EmbeddedCluster") -> contextlib.closing[RemoteCluster]:
     return contextlib.closing(remote)
 
 
-def _cached_work(settings: Settings, user: str, output: str) -> ClusterStores:
+def _cached_work(settings: Settings, user: str, output: str, is_resuming: bool) -> ClusterStores:
     """Return the finished work of this user's embedded runs, including those that were killed."""
     save_killed_runs(settings.resume)
     expire(cache_store().url, settings.resume)

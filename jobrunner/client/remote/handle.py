@@ -152,7 +152,7 @@ class JobHandle(NoPublicConstructor):
         self._storage = storage
         self._connection = connection
         self._has_waited_for_output = False
-        self._has_warned_of_uneven_calls = False
+        self._shown_remedies = set[str]()
         self._commit_seen_at = math.inf
 
     def __repr__(self) -> str:
@@ -262,8 +262,8 @@ class JobHandle(NoPublicConstructor):
         _release_inputs_if_ended(status)
         for advice in status.advice:
             # The user may want to restart now.
-            if advice.kind == "uneven_calls" and not self._has_warned_of_uneven_calls:
-                self._has_warned_of_uneven_calls = True
+            if advice.kind == "uneven_calls" and advice.remedy not in self._shown_remedies:
+                self._shown_remedies.add(advice.remedy)
                 logger.warning("%s", advice)
         return status
 

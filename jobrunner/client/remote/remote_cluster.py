@@ -21,6 +21,8 @@ from jobrunner.support.system.clock import parse_rfc3339
 if TYPE_CHECKING:
     from jobrunner.engine.resume.submitter.resumption import ClusterStores
 
+_RECENT_FAILURES = 20
+
 
 class RemoteCluster:
     """The connection to a cluster's masters, and the settings of the jobs that are submitted through it.
@@ -65,6 +67,13 @@ class RemoteCluster:
 
     def slots(self) -> SlotCount:
         return self.connection.call(GetSlots(), SlotCount)
+
+    def earlier_work(self, user: str, output: str, is_resuming: bool) -> "ClusterStores | None":
+        """Like `work_stores`. A run that does not resume asks no worker, unless a recent job has left this output."""
+        query = ListJobs(user=user, states=(JobState.FAILED, JobState.KILLED), limit=_RECENT_FAILURES)
+        if is_resuming or any(job.output == output for job in self.connection.call(query, JobList).jobs):
+            return self.work_stores(user, output)
+        return None
 
     def work_stores(self, user: str, output: str) -> "ClusterStores":
         """Return the workers' stores of finished work, and when `user`'s last job to commit `output` was submitted."""

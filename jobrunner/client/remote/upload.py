@@ -89,7 +89,7 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> "tuple[JobHan
                 slots=lambda: slots().count,
                 one_host=one_host,
                 spans_hosts=lambda: slots().spans_hosts,
-                stores=cluster.work_stores,
+                stores=cluster.earlier_work,
             )
     except IdleRun as idle:
         # There is nothing to do, so the masters only record the run.

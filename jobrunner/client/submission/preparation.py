@@ -49,7 +49,7 @@ from jobrunner.support.spec.plan_values import OpaqueSplit, PlannedInput
 from jobrunner.support.system.clock import wall_ms
 
 if TYPE_CHECKING:
-    from jobrunner.engine.resume.submitter.resumption import ClusterStores, Resumption
+    from jobrunner.engine.resume.submitter.resumption import FindStores, Resumption
     from jobrunner.support.spec.plan_values import OutputTarget
 
 logger = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ def prepare(
     one_host: bool = False,
     spans_hosts: Callable[[], bool] = lambda: True,
     in_place: bool = False,
-    stores: "Callable[[str, str], ClusterStores] | None" = None,
+    stores: "FindStores | None" = None,
     target: "OutputTarget | None" = None,
     is_inline: bool = False,
     runs_here: Callable[[Sequence[PlannedInput], Sequence[type]], bool] | None = None,

@@ -5,7 +5,6 @@ They determine where the job saves the output of its finished tasks, and whether
 """
 
 import os
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,13 +16,11 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
-    from jobrunner.engine.resume.submitter.resumption import ClusterStores, Resumption
+    from jobrunner.engine.resume.submitter.resumption import FindStores, Resumption
 
 
-def find_resumption(
-    request: JobRequest, output: str, settings: Settings, stores: "Callable[[str, str], ClusterStores] | None"
-) -> "Resumption":
-    """Check the checkpoint, and look for finished work if the run resumes."""
+def find_resumption(request: JobRequest, output: str, settings: Settings, stores: "FindStores | None") -> "Resumption":
+    """Check the checkpoint, and look for finished work."""
     from jobrunner.engine.resume.submitter.resumption import ClusterStores, Resumption, check_checkpoint, scope_for
 
     options = request.options
@@ -39,9 +36,16 @@ def find_resumption(
     if options["checkpoint"]:
         checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
         check_file_system(checkpoint, settings.output, role="checkpoint")
+    is_resuming = bool(options["resume"])
     work = None
-    if options["resume"]:
-        work = stores(request.user, output) if stores else ClusterStores()
+    # A run that does not resume only says what it could have reused, which is worth a look for the user's functions.
+    has_functions = next(request.graph.user_functions(), None) is not None
+    if stores and (is_resuming or (has_functions and (retention.bytes_max or checkpoint))):
+        work = stores(request.user, output, is_resuming)
+    if work is None and (is_resuming or checkpoint):
+        work = ClusterStores()
     # The name prefix under which resumable work is stored.
     scope = scope_for(request.user, output, request.name)
-    return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])
+    return Resumption(
+        scope, retention, checkpoint, work, is_resuming=is_resuming, ignores_code=options["ignore_code_changes"]
+    )

@@ -159,6 +159,11 @@ def part_name(partition: int, extension: str) -> str:
     return f"part-{partition:05d}{extension}"
 
 
+def renumbered_part(name: str, number: int) -> str:
+    """Return the name that another task gives to a copy of a part."""
+    return re.sub(r"part-\d+(?=[^/]*$)", part_name(number, ""), name, count=1)
+
+
 def is_part_name(name: str) -> bool:
     """Return True for a name of the form [OUTPUT/][COLUMN=VALUE/...]FILE, in which no component is hidden."""
     *directories, file = components = name.split("/")

@@ -23,8 +23,8 @@ from jobrunner.support.dates import Standard
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 UNDECODABLE_TEXT = (
-    "it contains undecodable input bytes, which only text and CSV output can preserve; set the encoding of the "
-    "input (input.encoding), or replace them (input.errors = replace)"
+    "it contains a lone surrogate, such as half of an emoji or an undecodable byte, which this format cannot hold; "
+    'repair it with text.encode(errors="replace").decode(), or give its function on_error="keep"'
 )
 
 # Distinct dict keys per column are limited, as the masters store the types of each output file.

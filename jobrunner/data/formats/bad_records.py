@@ -86,6 +86,9 @@ class BadRecords:
         """Return the call counts of the function to which `policy` applies, for the caller to update."""
         return self.calls.setdefault(policy.name, CallCounts(are_kept=policy.on_error == "keep"))
 
+    def counted_calls(self) -> dict[str, CallCounts]:
+        return {name: counts for name, counts in self.calls.items() if counts.records}
+
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
         """Add a record that cannot be parsed. Raises NonRetryableError if there are too many bad records."""
         if self.is_repeated_read:
@@ -105,9 +108,17 @@ class BadRecords:
             return ""
         return f"no record of the input could be parsed, such as {self._first_unread}"
 
-    def failed(self, policy: ErrorPolicy, position: RecordPosition | None, record: object, reason: str) -> None:
-        """Add a record for which a function raised. Raises NonRetryableError if there are too many bad records."""
-        counts = self.calls_of(policy)
+    def failed(
+        self,
+        policy: ErrorPolicy,
+        position: RecordPosition | None,
+        record: object,
+        reason: str,
+        *,
+        counted_as: ErrorPolicy | None = None,
+    ) -> None:
+        """Add a record or a result of a function. Raises NonRetryableError if there are too many bad records."""
+        counts = self.calls_of(counted_as or policy)
         counts.failed += 1
         counts.reason = counts.reason or " ".join(self._mask(reason)[:TEXT_CHARS_MAX].split())
         self._count(position, reason)

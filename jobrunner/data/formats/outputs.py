@@ -71,7 +71,7 @@ class FileStats(msgspec.Struct, frozen=True):
     """The column types of a part, for the manifest. Both fields are JSON, such as `["str", "int"]`."""
 
     types: str = ""  # The types of this part's keys and values, if the format itself does not store them.
-    schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.
+    schema: str = ""  # The types that all parts must share. Parts whose schema is too narrow are rewritten.
 
 
 class RecordWriter:
@@ -278,10 +278,12 @@ class PartSink(DataSink):
     Attributes:
         has_line_per_record: True if `jobrunner verify` can count lines.
         shares_schema: False if an empty part need not be rewritten once the rows' schema is known.
+        is_lossless: True if `batch_reader` gives back the batches that were written.
     """
 
     has_line_per_record = False
     shares_schema = True
+    is_lossless = False
 
     def known_columns(self) -> KnownColumns | None:
         """Return an object that converts rows to the column types of the output table, or None."""

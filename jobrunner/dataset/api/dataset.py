@@ -63,7 +63,13 @@ from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import WindowReducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
 from jobrunner.engine.functions.user_function import check_constructor, short_name
-from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
+from jobrunner.engine.graph.limits import (
+    StepResources,
+    check_call_limits,
+    check_timeout,
+    read_expensive,
+    read_retry_delay,
+)
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.protocol.run_options import (
     CheckOptions,
@@ -103,7 +109,11 @@ class JobKeywords(CheckOptions, TaskOptions, total=False):
     outputs: Mapping[str, OutputFormat | str]
 
 
-class FilterKeywords(TypedDict, total=False):
+class _ExpensiveKeyword(TypedDict, total=False):
+    expensive: bool
+
+
+class FilterKeywords(_ExpensiveKeyword, total=False):
     """The keyword arguments of `Dataset.filter`, for its overloads."""
 
     concurrency: int | None
@@ -114,7 +124,7 @@ class FilterKeywords(TypedDict, total=False):
     timeout: float | None
 
 
-class StepKeywords(TypedDict, total=False):
+class StepKeywords(_ExpensiveKeyword, total=False):
     """The keyword arguments of `map_groups`, for its overloads."""
 
     schema: SchemaLike
@@ -204,6 +214,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         fn: Callable[..., Any],
         *,
         schema: SchemaLike = None,
+        expensive: bool = False,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -221,9 +232,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
             fn: A function, which may be async, or a class or object with `__call__`. Its optional methods `setup_slot`
                 and `close_slot` run once in each process, as for a model. `setup` and `close` run once in each task.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
-                before the job starts, and run on columns. A result that does not fit fails the job.
+                before the job starts, and run on columns. A result that does not fit is a bad record.
             on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
                 the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
+            expensive: The calls are slow or paid for, and independent of each other. They get small tasks, and their
+                results are stored, so that `resume` repeats none after a change to a later step.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
             rate_limit: Calls per second in the whole job, including retries.
             retries: How often a failed call is repeated.
@@ -245,7 +258,15 @@ class Dataset(NoPublicConstructor, Generic[T]):
         delay_s = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         return self._apply(
-            "map", fn, concurrency, rate_limit, schema=schema, resources=resources, policy=policy, retry_delay_s=delay_s
+            "map",
+            fn,
+            expensive,
+            concurrency,
+            rate_limit,
+            schema=schema,
+            resources=resources,
+            policy=policy,
+            retry_delay_s=delay_s,
         )
 
     @overload
@@ -265,6 +286,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         fn: Callable[..., Any],
         *,
         schema: SchemaLike = None,
+        expensive: bool = False,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -281,9 +303,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
         Args:
             fn: A function, which may be async, or a class or object as in `map`.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
-                before the job starts, and run on columns. A result that does not fit fails the job.
+                before the job starts, and run on columns. A result that does not fit is a bad record.
             on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
                 the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
+            expensive: The calls are slow or paid for, and independent of each other. They get small tasks, and their
+                results are stored, so that `resume` repeats none after a change to a later step.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
             rate_limit: Calls per second in the whole job, including retries.
             retries: How often a failed call is repeated.
@@ -307,6 +331,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         return self._apply(
             "flat_map",
             fn,
+            expensive,
             concurrency,
             rate_limit,
             schema=schema,
@@ -325,6 +350,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         self,
         fn: "Callable[..., Any] | Expression | pl.Expr",
         *more: "Expression | pl.Expr",
+        expensive: bool = False,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -340,6 +366,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             *more: Further expressions, which must be true too: `filter(p, q)` means `filter(p & q)`.
             on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
                 the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
+            expensive: The calls are slow or paid for, and independent of each other. They get small tasks, and their
+                results are stored, so that `resume` repeats none after a change to a later step.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
             rate_limit: Calls per second in the whole job, including retries.
             retries: How often a failed call is repeated.
@@ -360,10 +388,12 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if len(own) + len(of_polars) < 1 + len(more):
             if more:
                 raise SpecError("filter() takes several expressions, or one function; call it once for each function")
-            return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
+            return self._apply("filter", fn, expensive, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
 
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
+        if expensive:
+            raise SpecError("filter: expensive= needs a function; in an expression, pass it to jr.apply()")
 
         # Our own conditions come first, in a step of their own, so that they can still skip files.
         node = self._node
@@ -381,6 +411,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         *,
         batch_format: BatchFormat = "arrow",
         schema: SchemaLike = None,
+        expensive: bool = False,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -406,7 +437,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
             on_error: "fail" fails the job if a call fails. With "skip" and "keep", the batch is halved until its bad
                 rows are alone. They are dropped, and "keep" stores them for `open_output(url, name="bad_records")`.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
-                before the job starts, and run on columns. A result that does not fit fails the job.
+                before the job starts, and run on columns. A result that does not fit is a bad record.
+            expensive: The calls are slow or paid for, and independent of each other. They get small tasks, and their
+                results are stored, so that `resume` repeats none after a change to a later step.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
             rate_limit: Calls per second in the whole job, including retries.
             retries: How often a failed call is repeated.
@@ -437,12 +470,15 @@ class Dataset(NoPublicConstructor, Generic[T]):
         options["policy"] = error_policy(on_error, retries, timeout)
         options["retry_delay_s"] = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
-        return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, resources=resources, **options)
+        return self._apply(
+            "map_batches", fn, expensive, concurrency, rate_limit, schema=schema, resources=resources, **options
+        )
 
     def _apply(
         self,
         method: str,
         fn: Any,
+        expensive: bool,
         concurrency: int | None,
         rate_limit: float | None,
         *,
@@ -461,6 +497,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             rate=float(rate_limit or 0),
             in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
+            is_expensive=read_expensive(expensive),
         )
         call = call_site(method, short_name(fn), short_name(fn))
         return new_dataset(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
@@ -1502,6 +1539,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         *,
         batch_format: BatchFormat | None = None,
         schema: SchemaLike = None,
+        expensive: bool = False,
         cpus: float | None = None,
         gpus: float | None = None,
         labels: Mapping[str, str] | None = None,
@@ -1520,6 +1558,8 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
                 task's memory fails the job. The input needs a schema, so that all groups have the same columns.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
                 before the job starts, and run on columns. A result that does not fit fails the job.
+            expensive: The calls are slow or paid for, and independent of each other. They get small tasks, and their
+                results are stored, so that `resume` repeats none after a change to a later step.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
             labels: Ray's label selector for such tasks, as in {"ray.io/accelerator-type": "A10G"}. Ignored without Ray.
@@ -1546,7 +1586,16 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         call = call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         node = nodes.MapGroupsNode(
-            call, (self._node,), self._key, fn, order, descending, schema, resources, batch_format
+            call,
+            (self._node,),
+            self._key,
+            fn,
+            order,
+            descending,
+            schema,
+            resources,
+            batch_format,
+            read_expensive(expensive),
         )
         return new_dataset(node)
 

@@ -17,7 +17,7 @@ from jobrunner.dataset.expressions.arrays import convert_rows, repeated
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.dataset.expressions.frames import check_row_order, column_in, to_batch_format
 from jobrunner.engine.functions.context import OutsideTask, task
-from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.timing import FunctionTimer, function_times
 from jobrunner.engine.functions.user_function import AWAIT_HINT, UserFunction
 from jobrunner.support.errors import NonRetryableError
 
@@ -42,6 +42,7 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
     if data_type.num_fields or isinstance(data_type, pa.BaseExtensionType):
         calls = map(copy_if_mutable, calls)
 
+    function_times.new_counter(function.label).add(length)
     results: list[object] = []
     try:
         FunctionTimer(function.label).call(_collect, calls, results, length)
@@ -68,6 +69,7 @@ def call_for_columns(
     named = {f"column_{position}": repeated(column, length) for position, column in enumerate(columns)}
     table = to_batch_format(batch_of(named, length), batch_format, method="apply")
 
+    function_times.new_counter(function.label).add(length)
     returned = FunctionTimer(function.label).call(function.call, *(table[name] for name in named))
     if batch_format == "pandas":
         check_row_order(returned)

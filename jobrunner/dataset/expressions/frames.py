@@ -135,7 +135,8 @@ def batches_in(result: object, schema: pa.Schema | None, *, method: str = "map_b
         batches = _as_batches(result, types)
     except (ColumnTypeError, pa.ArrowException) as error:
         raise NonRetryableError(
-            f"{method}: the function returned a {type(result).__name__} that is not a table: {error}"
+            f"{method}: the function returned a {type(result).__name__} that is not a table: {error}",
+            is_bad_result=True,
         ) from None
     except NonRetryableError as error:
         raise NonRetryableError(f"{method}: {error.message}") from None
@@ -145,6 +146,17 @@ def batches_in(result: object, schema: pa.Schema | None, *, method: str = "map_b
             raise NonRetryableError(f"{method}: the function returned columns with the same name: {names}; rename one")
         if len(batch):
             yield copy_if_table(conform_batch(batch, plain_schema(batch.schema)))
+
+
+def conformed_result(batch: pa.RecordBatch, schema: pa.Schema, method: str) -> pa.RecordBatch:
+    """Convert a batch that a function has returned to its declared schema. Raises NonRetryableError."""
+    if batch.schema.equals(schema):
+        return batch
+    try:
+        rows = conform(batch.to_struct_array(), pa.struct(list(schema)))
+    except ColumnTypeError as error:
+        raise NonRetryableError(f"{method}: {error}", is_bad_result=True) from None
+    return pa.RecordBatch.from_struct_array(rows)
 
 
 def column_in(result: object, data_type: pa.DataType) -> pa.Array:

@@ -183,7 +183,13 @@ def _power(invocation: Invocation, base: Operand, exponent: Operand) -> Operand:
     return arithmetic.calculate("**", base, exponent)
 
 
-def _apply(invocation: Invocation, *arrays: pa.Array, type: pa.DataType, batch_format: str | None = None) -> pa.Array:
+def _apply(
+    invocation: Invocation,
+    *arrays: pa.Array,
+    type: pa.DataType,
+    batch_format: str | None = None,
+    expensive: bool = False,
+) -> pa.Array:
     if not invocation.length:
         return pa.nulls(0, type)
 

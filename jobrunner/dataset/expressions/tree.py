@@ -1477,6 +1477,11 @@ def bindings_in(expression: Expression) -> list[Bindings]:
     return [node.bindings for node in walk(expression) if isinstance(node, FunctionCall) and node.bindings]
 
 
+def has_expensive_apply(expressions: Iterable[Expression]) -> bool:
+    nodes = (node for expression in expressions for node in walk(expression))
+    return any(isinstance(node, FunctionCall) and "expensive" in node.options for node in nodes)
+
+
 def polars_calls_in(expressions: Iterable[Expression]) -> list[FunctionCall]:
     nodes = (node for expression in expressions for node in walk(expression))
     return [node for node in nodes if isinstance(node, FunctionCall) and node.name == POLARS]

@@ -10,6 +10,7 @@ from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_for
 from jobrunner.dataset.expressions.tree import Expression, FunctionCall, column_or_value
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
+from jobrunner.engine.graph.limits import read_expensive
 from jobrunner.engine.shipping.loop_variables import Bindings, note_variables
 from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import SpecError
@@ -27,6 +28,7 @@ def apply(
     *columns: Expression | str,
     type: pa.DataType | str | None = None,
     batch_format: BatchFormat | None = None,
+    expensive: bool = False,
     **unsupported: Never,
 ) -> Expression:
     """Call a Python function for each row, or for whole columns.
@@ -38,6 +40,7 @@ def apply(
         type: The pyarrow type of the results, or its alias. It is required. A result that does not fit fails the job.
         batch_format: With "polars" or "pandas", `fn` gets a series for each column, and returns one of the same length.
             With "arrow" or "numpy", those are arrays. A call has any part of the rows, so `fn` must not combine rows.
+        expensive: As in `Dataset.map`. What is stored is the result of the step that has this expression.
         **unsupported: Refused. For `on_error`, `retries`, resources and the like, pass the function to `Dataset.map`.
 
     Examples:
@@ -47,7 +50,7 @@ def apply(
     for name in unsupported:
         if name in _OPTIONS_OF_MAP:
             raise SpecError(f"apply() has no {name}=; pass a function of the whole row to map(function, {name}=...)")
-        raise TypeError(f"apply: unknown option {name!r}{nearest(name, ['type', 'batch_format'])}")
+        raise TypeError(f"apply: unknown option {name!r}{nearest(name, ['type', 'batch_format', 'expensive'])}")
     if not callable(fn):
         raise SpecError(f"apply() takes a function, followed by its columns, not {fn!r:.200}")
     if is_async(fn):
@@ -59,12 +62,15 @@ def apply(
     if type is None:
         raise SpecError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
 
-    options = {"type": parse_type("apply", type)}
+    options: dict[str, object] = {"type": parse_type("apply", type)}
     if batch_format is not None:
         check_batch_format("apply", batch_format)
         if not columns:
             raise SpecError("apply: batch_format= needs at least one column")
         options["batch_format"] = batch_format
+
+    if read_expensive(expensive):
+        options["expensive"] = True
 
     # Record the loop variables that `fn` uses, to detect whether they change before the run.
     note_variables(fn)

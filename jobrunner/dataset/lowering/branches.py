@@ -32,6 +32,7 @@ from jobrunner.engine.graph.limits import StepResources, stage_request
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 from jobrunner.protocol.values import ResourceRequest
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 # The limit per input of a stage, which has two inputs if it is a join.
 BRANCHES_MAX = (EDGES_MAX - 1) // 2
@@ -100,6 +101,8 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     tracks_fields: bool = False  # True if a later operation needs the field names that `steps` track.
     resources: tuple[StepResources, ...] = ()  # The distinct resource requests of its user functions.
     knows_splits: bool = False  # True if `task().split` still tells which input split a stored record came from.
+    result_policy: ErrorPolicy | None = None  # See `FunctionTraits`.
+    receives_kept_records: bool = False  # Each stage that it becomes would write them, so it must become only one.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         earlier = self.operators
@@ -145,6 +148,10 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     @property
     def gives_chunks(self) -> bool:
         return bool(self.operators) and self.operators[-1].gives == "chunks"
+
+    @property
+    def has_splits(self) -> bool:
+        return self.source is not None or self.knows_splits
 
     @property
     def has_one_task(self) -> bool:
@@ -262,7 +269,12 @@ class Stages:
             operators = with_late_decoding(operators, branch.text_columns)
 
         function = Fused(
-            _with_merged_projections(operators), _input_form(branch), gives, branch.steps, branch.is_rescan
+            _with_merged_projections(operators),
+            _input_form(branch),
+            gives,
+            branch.steps,
+            branch.is_rescan,
+            branch.result_policy,
         )
         if branch.source is not None:
             assert branch.read is not None
@@ -306,9 +318,16 @@ class Stages:
         """Return a branch for a function that needs `resources`. Start a new stage if `branch` has other needs."""
         if branch.resources in ((), (resources,)):
             return branch
-        if branch.source is not None or branch.knows_splits:
-            return self._stored_with_splits(branch)
-        return self.stored(branch)
+        return self._stored_with_splits(branch) if branch.has_splits else self.stored(branch)
+
+    def stored_results(self, branch: Branch) -> Branch:
+        """End a stage with its expensive function. The next stage gets the results, their places and kept records."""
+        from jobrunner.dataset.operators.spreading import SendKeptRecords
+        from jobrunner.dataset.operators.tables.exchange import StoreBatches
+
+        (sender,) = _sending([branch], keeps_splits=branch.has_splits, keeps_places=True)
+        parents = self.close_all([sender.then(SendKeptRecords())], StoreBatches())
+        return _receiving(Branch(parents=parents, knows_splits=branch.has_splits, receives_kept_records=True), [branch])
 
     def _stored_with_splits(self, branch: Branch) -> Branch:
         return replace(self._stored(branch, keeps_splits=True), knows_splits=True)
@@ -439,7 +458,8 @@ def _only_loads(branch: Branch) -> bool:
     from jobrunner.dataset.operators.tables.exchange import LoadBatches
 
     loads = list(map(type, branch.operators)) in ([LoadBatches], [Receive])
-    return loads and branch.shuffle is None and not branch.broadcasts and not branch.knows_splits
+    has_more = branch.broadcasts or branch.knows_splits or branch.receives_kept_records
+    return loads and branch.shuffle is None and not has_more
 
 
 def _sending(branches: Sequence[Branch], *, keeps_splits: bool = False, keeps_places: bool = False) -> list[Branch]:
@@ -473,7 +493,7 @@ def spread_branch(spread: Spread, *, tasks: int = 0) -> Branch:
         spread=spread,
         shuffle=ShuffleOptions(tasks=tasks, keeps_order=True, is_spread=True, may_coalesce=spread.is_automatic),
         calls=() if spread.is_automatic else (spread.call,),
-        knows_splits=all(sender.source is not None or sender.knows_splits for sender in spread.senders),
+        knows_splits=all(sender.has_splits for sender in spread.senders),
     )
     return _receiving(branch, spread.senders)
 

@@ -56,6 +56,7 @@ from jobrunner.dataset.plan.inferred_types import non_inferred_columns
 from jobrunner.dataset.plan.nodes import joins_of, output_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.rules.optimizer import optimize
+from jobrunner.dataset.rules.stored_results import in_compile_order
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
@@ -161,10 +162,11 @@ def compile_plan(
         branches = with_known_types(branches, plan, existing={})
 
     gives_batches = all(branch.gives_batches for branch in branches)
+    # A merge has shuffled the results, and mixed them with the table's rows.
+    result_policy = compiler.policy_of_results(output) if rule is None else None
     for branch in branches:
-        ended = branch.then(_last_operator(sink, branch, all_give_batches=gives_batches, infers_types=infers_types))
-        if sink == "encoded":
-            ended = ended.then(StoreFields(ended.steps))
+        ended = _ended(branch, sink, all_give_batches=gives_batches, infers_types=infers_types)
+        ended = msgspec.structs.replace(ended, result_policy=result_policy)
         stages.builder.write(stages.close(ended), format=format, schema=schema)
 
     graph = _finished_graph(compiler, sink, root=plan.root)
@@ -238,11 +240,15 @@ def _output_branches(compiler: Compiler, parts: int | None, *, in_one_task: bool
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
 
 
-def _last_operator(sink: Sink, branch: Branch, *, all_give_batches: bool, infers_types: bool) -> Operator:
+def _ended(branch: Branch, sink: Sink, *, all_give_batches: bool, infers_types: bool) -> Branch:
+    if sink != "encoded":
+        return branch.then(_last_operator(sink, branch, infers_types=infers_types))
     # All parts of an encoded output must have the same form.
-    if sink == "encoded":
-        return EncodeBatches() if all_give_batches else EncodeRecords()
+    encoded = branch.then(EncodeBatches() if all_give_batches else EncodeRecords())
+    return encoded.then(StoreFields(encoded.steps))
 
+
+def _last_operator(sink: Sink, branch: Branch, *, infers_types: bool) -> Operator:
     on_records: dict[Sink, Operator] = {
         "rows": ToOutput(),
         "lines": ToLines(),
@@ -306,7 +312,7 @@ class Compiler:
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
-        all_nodes = topological(self.plan.root)
+        all_nodes = in_compile_order(self.plan.root)
         output = output_of(self.plan.root)
 
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
@@ -321,7 +327,7 @@ class Compiler:
             # `after_checks` compiles the root of a plan with checks.
             if node is self.plan.root and node is not output:
                 continue
-            if node.functions:
+            if node.functions and not isinstance(node, nodes.StoreNode):
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
             else:
                 self._compile(node)
@@ -356,6 +362,9 @@ class Compiler:
         gathered = self.stages.gather(self.stages.limit_fan_in(findings, tasks=1), tasks=1)
         verdict = self.stages.stored(gathered.then(CheckVerdict(), root.call))
         return [self.stages.with_broadcasts(branch, verdict.parents)[0] for branch in branches]
+
+    def policy_of_results(self, node: Node) -> ErrorPolicy | None:
+        return self._record_planner.policy_of_results(node)
 
     @property
     def types(self) -> TypeKeeper:

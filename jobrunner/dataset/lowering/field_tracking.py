@@ -31,7 +31,7 @@ from jobrunner.dataset.plan.graph import (
     trace_back,
 )
 from jobrunner.dataset.plan.lineage import EVERY_COLUMN
-from jobrunner.dataset.plan.nodes import restored_fields
+from jobrunner.dataset.plan.nodes import StoreNode, restored_fields
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 
 # The path of a field, and the key of the error if no record has it.
@@ -78,6 +78,10 @@ class FieldTracker:
     def _needed_in_input(self, edge: PlanEdge, later_fields: Set[str]) -> Set[str]:
         if self._plan.is_typed(edge.node, edge.source):
             return set()
+
+        # What a stage stores must not depend on which fields are used later.
+        if isinstance(edge.node, StoreNode):
+            return {EVERY_COLUMN}
 
         # An unmatched row gets None for each field of the other side.
         if edge.use.is_join_side and edge.lineage.may_clash:

@@ -17,6 +17,7 @@ from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
 from jobrunner.dataset.plan.graph import Key
 from jobrunner.dataset.plan.schemas import ResolvedPlan
+from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.total_order import TotalOrder
 
 if TYPE_CHECKING:
@@ -71,12 +72,14 @@ def groups_of_records(
 def _group_caller(node: nodes.MapGroupsNode, plan: ResolvedPlan, *, is_on_tables: bool = False) -> Operator:
     """Return the operator that calls the function of `map_groups`. `is_on_tables` if batches were shuffled."""
     order = None if is_on_tables else node.order
+    limits = CallLimits(is_expensive=True) if node.is_expensive else None
     if node.batch_format is None:
-        return grouping.MapGroups(node.function, order=order)
+        return grouping.MapGroups(node.function, limits, order=order)
     from jobrunner.dataset.operators.tables.whole_groups import MapWholeGroups
 
     return MapWholeGroups(
         node.function,
+        limits,
         order=order,
         batch_format=node.batch_format,
         record_schema=None if is_on_tables else plan.arrow_schema(node.inputs[0]),

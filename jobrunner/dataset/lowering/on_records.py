@@ -33,16 +33,19 @@ from jobrunner.dataset.expressions.tree import (
 from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.lowering.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.lowering.known_types import TypeKeeper
+from jobrunner.dataset.lowering.spreading import nodes_stopped_by_limits
 from jobrunner.dataset.operators.chain import Operator, RefuseRecords
 from jobrunner.dataset.operators.fields import FieldStep
 from jobrunner.dataset.operators.functions import Apply, Filter, FlatMap, Map, MapBatches
 from jobrunner.dataset.operators.records.columns import Explode, ProjectFields, ToChunks, Where
 from jobrunner.dataset.operators.records.known_types import FilterMarkedRows
 from jobrunner.dataset.plan import nodes
-from jobrunner.dataset.plan.graph import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, topological
+from jobrunner.dataset.plan.graph import CallSite, InputUse, JoinSpec, Key, Node, PlanEdge, edges_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
+from jobrunner.dataset.rules.stored_results import in_compile_order
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 Branches = Sequence[Branch]
 _WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
@@ -77,7 +80,7 @@ class RecordPlanner:
     @cached_property
     def fields(self) -> FieldTracker:
         # Number the calls in their order now, because the tracker asks for their names from last to first.
-        for node in topological(self.plan.root):
+        for node in in_compile_order(self.plan.root):
             keys = (key for use in node.uses for key in use.reads if use.shuffles or key.function is None)
             for key in () if self.plan.is_typed(*node.inputs) else keys:
                 self._call_name(node, key.method)
@@ -114,6 +117,8 @@ class RecordPlanner:
                 return [first_records(self.stages, inputs[0], node)]
             case nodes.RepartitionNode():
                 return self.repartition(node, inputs[0])
+            case nodes.StoreNode():
+                return self.store(node, inputs[0])
             case nodes.SampleNode():
                 return self.sample(node, inputs[0])
             case nodes.RowIndexNode():
@@ -191,16 +196,39 @@ class RecordPlanner:
             self._rate_limit_count += 1
             limits = replace(limits, group=self._rate_limit_count)
 
-        policy = node.policy
-        if policy is not None:
-            policy = replace(policy, name=self._call_name(node, short_name(node.function)))
-
+        policy = self._policy_of(node)
         if node.method == "map_batches":
             return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.declared)
         if node.method == "filter" and self.types.has_marks(node):
             return FilterMarkedRows(node.function, limits, policy, depth=self.types.mark_depth(node))
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
         return operator_classes[node.method](node.function, limits, policy)
+
+    def _policy_of(self, node: nodes.MapNode) -> ErrorPolicy | None:
+        """Return a function's policy, even if it is the default: `resume` may add `on_error`, and then needs counts."""
+        if isinstance(node, nodes.DecodeNode):
+            return None
+        return replace(node.policy or ErrorPolicy(), name=self._call_name(node, short_name(node.function)))
+
+    def policy_of_results(self, node: Node) -> ErrorPolicy | None:
+        """Return the policy of the function whose results a node gives, unchanged or through expressions."""
+        while _passes_results_on(node):
+            (node,) = node.inputs
+        return self._policy_of(node) if isinstance(node, nodes.MapNode) else None
+
+    def store(self, node: nodes.StoreNode, branches: Branches) -> Branches:
+        """End the stages of an expensive function, unless a limit must be able to stop its calls."""
+        if node in self._stopped_by_limits:
+            return branches
+        call = CallSite("results", f"of {node.call.function or node.call.method}", node.call.place)
+        policy = self.policy_of_results(node)
+        return [
+            self.stages.stored_results(replace(branch, result_policy=policy)).with_call(call) for branch in branches
+        ]
+
+    @cached_property
+    def _stopped_by_limits(self) -> set[Node]:
+        return nodes_stopped_by_limits(self.plan)
 
     def _with_known_types(self, expressions: Sequence[Expression], source: Node) -> Sequence[Expression]:
         """Make expressions read the fields of `source` in their known types, which Python's values do not keep."""
@@ -255,6 +283,12 @@ class RecordPlanner:
             return operator_class(edge=edge, branch=position, name=node.name)
 
         return self.stages.numbered(self.stages.limit_fan_in(branches), indexing, node.call)
+
+
+def _passes_results_on(node: Node) -> bool:
+    if isinstance(node, nodes.MapNode):
+        return isinstance(node, nodes.StoreNode) or node.method == "filter"
+    return isinstance(node, nodes.FilterNode | nodes.ProjectNode | nodes.ExplodeNode)
 
 
 def _is_plain_scan(branch: Branch) -> bool:

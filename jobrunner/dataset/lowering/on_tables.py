@@ -94,6 +94,8 @@ class TablePlanner:
                 return partial(self._filter, node)
             case nodes.ExplodeNode():
                 return partial(self._explode, node)
+            case nodes.StoreNode():
+                return lambda table: replace(table, branches=self.records.store(node, table.branches))
             case nodes.MapNode(method="filter"):
                 return lambda table: replace(table, branches=self.records.narrow(node, table.branches))
             case nodes.UnionNode():
@@ -126,12 +128,13 @@ class TablePlanner:
         types = schema.types if any(branch.gives_batches for branch in branches) else self._used_types(node)
         unused = tuple(name for name in schema.types if name not in types)
 
+        policy = self.records.policy_of_results(node)
         converted = []
         for branch in branches:
             if branch.gives_batches:
                 converted.append(branch.then(ConformBatches(schema.arrow, node.call.method)))
             else:
-                converted.append(branch.then(ToBatches(schema.arrow, node.call.method, unused)))
+                converted.append(branch.then(ToBatches(schema.arrow, node.call.method, unused, policy=policy)))
         return TypedBranches(converted, types)
 
     # --- columns -----------------------------------------------------------------------------------------------------

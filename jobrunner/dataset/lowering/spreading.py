@@ -59,15 +59,12 @@ def nodes_to_spread(plan: ResolvedPlan, estimates: Estimates, *, busy_joins: Ite
 
     Rows on their way to a limit are never spread, because each task would make as many calls as the limit allows.
     """
-    before_limits = set[Node]()
+    before_limits = nodes_stopped_by_limits(plan)
     before_calls = set[Node]()
     from_user_code = _nodes_after_user_code(plan)
     spread = set[Node]()
     for node in reversed(topological(plan.root)):
         inputs = _inputs_in_same_task(plan, node)
-        if is_limit(node) or node in before_limits:
-            before_limits.update(inputs)
-
         may_spread = node not in before_limits and node not in from_user_code
         if node in before_calls and may_spread and _has_few_tasks(plan, node):
             spread.add(node)
@@ -87,6 +84,15 @@ def nodes_to_spread(plan: ResolvedPlan, estimates: Estimates, *, busy_joins: Ite
         if any(_has_few_tasks(plan, step) for step in topological(probe, inputs_since_spreading)):
             spread.add(probe)
     return spread
+
+
+def nodes_stopped_by_limits(plan: ResolvedPlan) -> set[Node]:
+    """Return the nodes whose rows reach a limit in the same task, so that only their first ones are computed."""
+    before_limits = set[Node]()
+    for node in reversed(topological(plan.root)):
+        if is_limit(node) or node in before_limits:
+            before_limits.update(_inputs_in_same_task(plan, node))
+    return before_limits
 
 
 def calls_that_may_be_uneven(plan: ResolvedPlan) -> set[CallSite]:

@@ -22,7 +22,7 @@ import msgspec
 from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.dataset.expressions.tree import Expression, functions_in
+from jobrunner.dataset.expressions.tree import Expression, functions_in, has_expensive_apply
 from jobrunner.dataset.operators.fields import FieldStep, known_fields
 from jobrunner.dataset.operators.origins import slice_with_origin, task_cursor
 from jobrunner.dataset.operators.records.copies import BATCH_RECORDS
@@ -55,6 +55,7 @@ class Operator(msgspec.Struct, frozen=True):
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
     is_per_row: ClassVar[bool] = False  # Whether each row gives its results, whatever task and rows it comes with.
     shares_values: ClassVar[bool] = False  # Whether several results hold one object, so a user's function needs copies.
+    stores_results: ClassVar[bool] = False  # See `FunctionTraits`.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
@@ -87,6 +88,18 @@ class Operator(msgspec.Struct, frozen=True):
         return tuple(functions)
 
     @property
+    def all_expressions(self) -> Iterator[Expression]:
+        for argument in self._arguments():
+            if isinstance(argument, Expression):
+                yield argument
+            elif isinstance(argument, Projection):
+                yield from argument.computed.values()
+            elif isinstance(argument, Key):
+                yield from argument.expressions
+            elif isinstance(argument, Operator):
+                yield from argument.all_expressions
+
+    @property
     def applications(self) -> "tuple[Application, ...]":
         """The operators that apply a function with its options: this one, or those in its fields."""
         inner = (argument for argument in self._arguments() if isinstance(argument, Operator))
@@ -94,7 +107,8 @@ class Operator(msgspec.Struct, frozen=True):
 
     @property
     def policies(self) -> tuple[ErrorPolicy, ...]:
-        return tuple(application.policy for application in self.applications if application.policy)
+        policies = (application.policy for application in self.applications)
+        return tuple(policy for policy in policies if policy and not policy.is_default)
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one branch. Operators that key records by position need the branch's index."""
@@ -143,10 +157,15 @@ class Fused(msgspec.Struct, frozen=True, dict=True):
     gives: Gives
     steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `fields.py`.
     is_rescan: bool = False
+    result_policy: ErrorPolicy | None = None
+
+    added_fields: ClassVar = ("result_policy",)  # See engine/resume/submitter/first_format.py.
 
     @cached_property
     def __jobrunner__(self) -> FunctionTraits:
         steps = [application for operator in self.operators for application in operator.applications]
+        expressions = (expression for step in self.operators if step.functions for expression in step.all_expressions)
+        has_expensive_step = any(is_expensive(step.function, step.limits, step.policy) for step in steps)
         return FunctionTraits(
             takes=self.takes,
             gives=self.gives,
@@ -155,7 +174,9 @@ class Fused(msgspec.Struct, frozen=True, dict=True):
             functions=tuple(function for operator in self.operators for function in operator.functions),
             policies=tuple(policy for operator in self.operators for policy in operator.policies),
             with_timeout=tuple(step.function for step in steps if step.policy and step.policy.timeout_s),
-            has_expensive_calls=any(is_expensive(step.function, step.limits, step.policy) for step in steps),
+            has_expensive_calls=has_expensive_step or has_expensive_apply(expressions),
+            stores_results=any(operator.stores_results for operator in self.operators),
+            result_policy=self.result_policy,
             stops_early=any(operator.stops_early for operator in self.operators),
         )
 

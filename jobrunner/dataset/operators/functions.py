@@ -82,6 +82,10 @@ def rows_in_frame(frame: object, method: str) -> Iterator[object]:
     return ToTypedRows().run(batches_in(frame, None, method=method))
 
 
+def _rows_in(batch: TracedBatch) -> int:
+    return len(batch.rows)
+
+
 class Apply(Application, frozen=True):
     """An operator that calls a function, a callable object or a class of the user. It may be async."""
 
@@ -102,8 +106,9 @@ class Apply(Application, frozen=True):
             may_yield=self.may_yield,
             apply_and_copy=self._apply_and_copy if self.may_yield else None,
             call_concurrently=partial(self._call_concurrently, function, guard),
+            records_in=_rows_in if self.takes == "batches" else None,
         )
-        results: Iterator[object] = chain.from_iterable(make_calls(function, style, [items], guard))
+        results: Iterator[object] = chain.from_iterable(make_calls(function, style, [items], guard, self.policy))
 
         # Report progress here, because the next operator may buffer all results.
         if self.may_yield:
@@ -137,7 +142,7 @@ class Apply(Application, frozen=True):
             yield from self.items_in(method())
 
     def _guard(self, function: UserFunction) -> "ErrorGuard | None":
-        if self.policy is None:
+        if self.policy is None or self.policy.is_default:
             return None
         from jobrunner.engine.runtime.record_errors import ErrorGuard  # Lazy: it imports pyarrow.
 
@@ -324,4 +329,11 @@ class MapBatches(Apply, frozen=True):
         if result is None:
             return ()
         _refuse_unawaited(result, self.method)
-        return batches_in(result, self.result_schema)
+        batches = batches_in(result, self.result_schema)
+        return batches if self.result_schema is None else map(self._checked, batches)
+
+    def _checked(self, batch: "pa.RecordBatch") -> "pa.RecordBatch":
+        """Convert a result during its call, so that `on_error` applies if it does not fit."""
+        from jobrunner.dataset.expressions.frames import conformed_result
+
+        return conformed_result(batch, self.result_schema, self.method)

@@ -13,13 +13,14 @@ from jobrunner.dataset.operators.chain import Operator, small_batches
 from jobrunner.dataset.operators.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.engine.functions.context import named_output
 from jobrunner.engine.functions.pickling import PortablePickler, load_portable, portable_names
+from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.protocol.values import FIELDS_OUTPUT
 
 
 class EncodeRecords(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
         pickler = PortablePickler()
-        return ((base64.b64encode(pickler.dumps(record)), "") for record in items)
+        return ((base64.b64encode(data), "") for data in converted_results(pickler.dumps, items))
 
 
 class RecordDecoder:

@@ -14,6 +14,7 @@ from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.operators.chain import OnBatches, Operator
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.pickling import RowPickler, class_names, class_order
+from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import NonRetryableError
 
@@ -28,17 +29,18 @@ class ToOutput(Operator, frozen=True):
     """Pass the records through, after checking that the first is a row or a pair."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return chain(map(row_or_pair, islice(items, 1)), items)
+        return chain(islice(converted_results(row_or_pair, items), 1), items)
 
 
 def row_or_pair(record: object) -> object:
     if record is None:
-        raise NonRetryableError(f"write: a record is None: {DROP_RECORDS}")
+        raise NonRetryableError(f"write: a record is None: {DROP_RECORDS}", is_bad_result=True)
     if _is_line(record) and not object_reuse.is_row(record):
         shown = f"{record!r:.200} of type {type(record).__name__}"
         fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'
         raise NonRetryableError(
-            f"write: a record must be a dict, a dataclass, a pydantic model or a tuple of two, not {shown}; {fix}"
+            f"write: a record must be a dict, a dataclass, a pydantic model or a tuple of two, not {shown}; {fix}",
+            is_bad_result=True,
         )
     return record
 
@@ -98,6 +100,6 @@ class ToPickles(Operator, frozen=True):
         # Pickles refer to the job's classes by number. Clients of 0.1.0 expect a header of three items.
         writer = "\t".join([task().job, *class_names()])
         header = msgspec.json.encode([writer, *class_order()])
-        lines = map(base64.b64encode, map(RowPickler().dump, items))
+        lines = map(base64.b64encode, converted_results(RowPickler().dump, items))
         first = (b"%b %b" % (header, line) for line in islice(lines, 1))
         return zip(chain(first, lines), repeat(""))

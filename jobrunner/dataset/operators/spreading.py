@@ -28,10 +28,12 @@ from jobrunner.dataset.operators.tables.packing import unpacked
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX
 from jobrunner.engine.functions.context import SplitInfo, StoredBatches, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler
+from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.support.ids import RecordPosition
 
 _CONTEXT = f"{HIDDEN_PREFIX}context"
 _PLACE = f"{HIDDEN_PREFIX}place"
+_KEPT = f"{HIDDEN_PREFIX}kept"
 _PICKLE = f"{HIDDEN_PREFIX}pickle"
 
 # The limits of a batch of records.
@@ -132,15 +134,18 @@ class SendRecords(Send, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         pickler = RowPickler()
+
+        def dump(record: object) -> bytes:
+            parts = (*record, *record.values()) if type(record) is dict else (record,)
+            return pickler.dump_flat(record) if IMMUTABLE.issuperset(map(type, parts)) else pickler.dump(record)
+
         for context, records in groupby(items, lambda _: self.context()) if self.keeps_splits else [(None, items)]:
             places = list[bytes]()
             pickles = list[bytes]()
             size = 0
-            for record in records:
+            for data in converted_results(dump, records):
                 if self.keeps_places:
                     places.append(_current_place())
-                parts = (*record, *record.values()) if type(record) is dict else (record,)
-                data = pickler.dump_flat(record) if IMMUTABLE.issuperset(map(type, parts)) else pickler.dump(record)
                 pickles.append(data)
 
                 size += len(data)
@@ -166,6 +171,30 @@ class SendSummary(OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         yield from items
         yield Summary(known=known_fields(self.steps)).to_batch()
+
+
+class SendKeptRecords(OnBatches, frozen=True):
+    """Pass the task's kept bad records to the next stage, together with its rows.
+
+    A side stage would read them from all tasks, as in a shuffle. The loss of a worker would then repeat the calls of
+    tasks whose rows are already written, and fail the job if these gave other results.
+    """
+
+    stores_results = True
+
+    def start(self, items: Iterator[pa.RecordBatch], hook_calls: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
+        kept = deque[list[dict[str, str]]]()
+        task().bad_records.store = kept.append
+
+        def kept_batches() -> Iterator[pa.RecordBatch]:
+            while kept:
+                yield batch_of({_KEPT: binary_column([msgspec.msgpack.encode(kept.popleft())])}, 1)
+
+        for batch in items:
+            yield batch
+            yield from kept_batches()
+        task().bad_records.flush()
+        yield from kept_batches()
 
 
 # --- receiving -------------------------------------------------------------------------------------------------------
@@ -237,6 +266,11 @@ def _runs_in(batches: Iterable[pa.RecordBatch], fields: KnownFields) -> Iterator
     for batch in batches:
         if SUMMARY_COLUMN in batch.schema.names:
             add_known_fields(fields, Summary.merged([batch]).known)
+            continue
+
+        if _KEPT in batch.schema.names:
+            for rows in batch.column(_KEPT).to_pylist():
+                task().bad_records.store(msgspec.msgpack.decode(rows))
             continue
 
         if _CONTEXT not in batch.schema.names:

@@ -20,7 +20,14 @@ import msgspec
 
 from jobrunner.dataset.expressions.arguments import refuse_polars
 from jobrunner.dataset.expressions.errors import ExpressionError
-from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, windows_in
+from jobrunner.dataset.expressions.tree import (
+    Column,
+    Expression,
+    columns_in,
+    functions_in,
+    has_expensive_apply,
+    windows_in,
+)
 from jobrunner.dataset.plan.lineage import (
     EVERY_COLUMN,
     UNCHANGED,
@@ -457,7 +464,14 @@ class Node(_WithBindings, frozen=True, eq=False, dict=True):
     @property
     def has_expensive_calls(self) -> bool:
         """Whether the node's calls are slow enough to be worth spreading over many tasks."""
-        return any(map(is_expensive, self.functions))
+        return bool(self.functions) and (
+            any(map(is_expensive, self.functions)) or has_expensive_apply(self.expressions)
+        )
+
+    @property
+    def stores_results(self) -> bool:
+        """Whether a function has `expensive=True`, and its stage must end here. A shuffle ends it anyway."""
+        return self.has_expensive_calls and has_expensive_apply(self.expressions) and not self.uses[0].shuffles
 
     @property
     def is_rate_limited(self) -> bool:

@@ -305,6 +305,15 @@ class MapNode(Node, frozen=True, eq=False):
         return bool(self.resources.milli_gpus) or is_expensive(self.function, self.limits, self.policy)
 
     @property
+    def stores_results(self) -> bool:
+        return self.limits.is_expensive
+
+    @property
+    def declares_rows(self) -> bool:
+        """Whether the results are Python rows, which must be converted to a declared schema."""
+        return self.declared is not None and self.method != "map_batches"
+
+    @property
     def is_rate_limited(self) -> bool:
         return bool(self.limits.rate)
 
@@ -325,6 +334,27 @@ class MapNode(Node, frozen=True, eq=False):
         if self.declared is not None:
             return type_rules.declared_schema(self.declared, is_of_batches=self.method == "map_batches")
         return inputs[0] if self.method == "filter" else UNKNOWN_SCHEMA
+
+
+def _store(record: object) -> object:
+    return record
+
+
+class StoreNode(MapNode, frozen=True, eq=False):
+    """The stored results of an expensive function. See `rules/stored_results.py`.
+
+    To the other rules, it is a user's filter that keeps every record, or a `map` if it has a `declared` schema.
+    """
+
+    method: str = "filter"
+    function: object = _store
+    limits: CallLimits = CallLimits()
+
+    row_count = SAME_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        return [replace(row_by_row(Key(self.method, function=self.function)), order=OrderUse.OBSERVED)]
 
 
 class StoredFields(msgspec.Struct, frozen=True):
@@ -416,8 +446,17 @@ class MapGroupsNode(Node, frozen=True, eq=False):
     declared: pa.Schema | None
     resources: StepResources
     batch_format: BatchFormat | None = None
+    is_expensive: bool = False
 
     row_count = ANY_ROWS
+
+    @property
+    def stores_results(self) -> bool:
+        return self.is_expensive
+
+    @property
+    def declares_rows(self) -> bool:
+        return self.declared is not None and self.batch_format is None
 
     @cached_property
     def uses(self) -> Sequence[InputUse]:

@@ -3,6 +3,7 @@
 rewrites
 repeated_scans   a scan for each consumer of columnar files
 unions           merging nested unions
+stored_results   ending a stage with an expensive function
 pushdown         moving filters towards the sources
 top_n            a sort that is followed by a limit
 sorted_distinct  a sort that is followed by a distinct

@@ -21,6 +21,7 @@ from jobrunner.dataset.rules.rank_bounds import bound_ranks
 from jobrunner.dataset.rules.repeated_scans import repeat_scans
 from jobrunner.dataset.rules.skew import divide_distinct_counts, divide_windows
 from jobrunner.dataset.rules.sorted_distinct import skip_sorts_before_distinct
+from jobrunner.dataset.rules.stored_results import with_stored_results
 from jobrunner.dataset.rules.struct_fields import prune_struct_fields
 from jobrunner.dataset.rules.top_n import limit_sorts
 from jobrunner.dataset.rules.unions import merge_unions
@@ -30,6 +31,7 @@ from jobrunner.dataset.rules.used_columns import prune_columns
 def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Apply all rules. With `is_ordered`, the order of the result can be observed."""
     plan = replace(plan, root=_with_comparable_uuids(plan))
+    plan = replace(plan, root=with_stored_results(plan))
     plan = replace(plan, root=with_pinned_strategies(plan, is_ordered=is_ordered))
 
     for rewrite in REWRITES:

@@ -213,6 +213,7 @@ class Task:
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of the attempt.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
+    result_screen: Any = field(default=None, init=False)  # The ResultScreen for what the attempt stores or writes.
     suspects_gpu: bool = field(default=False, init=False)  # See `Start.suspects_gpu`.
     warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.
     provisional_errors: dict[str, str] = field(default_factory=dict, init=False)  # See `fail_provisionally`.

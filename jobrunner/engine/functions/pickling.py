@@ -37,6 +37,7 @@ from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, Simpl
 from typing import Any, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.support.dates import Standard
@@ -46,6 +47,9 @@ _COMMON_OBJECTS = (set, frozenset, Decimal, Standard.date, Standard.datetime, ti
 
 # Kept small, because the memo is copied for each row.
 _MEMO_CLASSES_MAX = 16
+
+_PATH_LENGTH_MAX = 8  # Of a field in a message. A row may contain itself.
+_NO_FIELD = object()
 
 _PICKLING_ERRORS = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
 # If a value contains the separator, splitting yields too many rows, which `dump_immutable` detects.
@@ -478,10 +482,36 @@ class _NestedPickle:
         try:
             pickler.dump(value)
         except _PICKLING_ERRORS as error:
-            raise BadValue(f"value {_describe_value(value)} cannot be pickled: {error}") from error
+            raise BadValue(f"{_describe_unpicklable(value)} cannot be pickled: {error}") from error
 
     def __reduce__(self) -> Reduction:
         return pickle.loads, (self._file.getvalue(),)
+
+
+def _describe_unpicklable(value: object) -> str:
+    """Name the field that cannot be pickled. The repr of the whole row may look harmless, as with a subclass of str."""
+    path = list[str]()
+    culprit = value
+    while len(path) < _PATH_LENGTH_MAX:
+        fields = culprit if isinstance(culprit, dict) else as_row(culprit) or {}
+        name = next((name for name in fields if not _can_pickle(fields[name])), _NO_FIELD)
+        if name is _NO_FIELD:
+            break
+        path.append(str(name))
+        culprit = fields[name]
+    if not path:
+        return f"value {_describe_value(value)}"
+    return f"field {'.'.join(path)!r}: value {_describe_value(culprit)}"
+
+
+def _can_pickle(value: object) -> bool:
+    pickler = _NumberingPickler(io.BytesIO(), 5)
+    pickler.dispatch_table = _dispatch_table()
+    try:
+        pickler.dump(value)
+    except _PICKLING_ERRORS:
+        return False
+    return True
 
 
 def _describe_value(value: object) -> str:

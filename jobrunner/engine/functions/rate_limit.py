@@ -46,6 +46,7 @@ class CallLimits(msgspec.Struct, frozen=True):
     is_async_only: bool = False  # The rate limit does not apply to a function that is not async.
     in_threads: bool = False  # The function is not async, so each of its concurrent calls needs a thread.
     retry_delay_s: float = RETRY_DELAY_S
+    is_expensive: bool = False  # The option `expensive`. A reduce function may have it too.
 
 
 class Reservation(msgspec.Struct, frozen=True):

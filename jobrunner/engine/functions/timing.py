@@ -10,12 +10,13 @@ Only the function's own code is inside a measurement: a call, or one step of a g
 are not measured. Timing never affects results, and is reported in the attempt's notes.
 """
 
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import chain, compress, islice, repeat
 from operator import length_hint
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -25,6 +26,8 @@ from jobrunner.support.system.fallback_time import fallback_time
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
+_GROUP_ROLES = ("reduce", "map_groups")
+
 _SAMPLE_SIZE = 4
 _INITIAL_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
 
@@ -32,10 +35,41 @@ _INITIAL_MEASUREMENTS = 256  # The initial budget, so that a small task is timed
 _NS_PER_MEASUREMENT = 2_000_000
 
 
+class RecordCounter:
+    """Counts the records that a function receives. `records_in` gives the size of an item that is a batch."""
+
+    def __init__(self, records_in: Callable[[Any], int] | None = None) -> None:
+        self._records_in = records_in
+        self._in_batches = 0
+        # Each record takes an item from this iterator, which needs no Python code.
+        self._countdown = repeat(True, sys.maxsize)
+
+    @property
+    def records(self) -> int:
+        return self._in_batches + sys.maxsize - length_hint(self._countdown)
+
+    def counted(self, items: Iterator[Item]) -> Iterator[Item]:
+        return compress(items, self._countdown) if self._records_in is None else map(self._count_batch, items)
+
+    def add(self, records: int) -> None:
+        self._in_batches += records
+
+    def _count_batch(self, batch: Item) -> Item:
+        assert self._records_in is not None
+        self.add(self._records_in(batch))
+        return batch
+
+
 class _Total(msgspec.Struct):
     label: FunctionLabel
     ns: int = 0
     setup_ns: int = 0
+    counter: RecordCounter | None = None  # Of its latest stream of calls.
+    earlier_records: int = 0
+
+    @property
+    def records(self) -> int:
+        return self.earlier_records + (self.counter.records if self.counter else 0)
 
 
 class FunctionTimes:
@@ -44,10 +78,25 @@ class FunctionTimes:
     def __init__(self) -> None:
         self.clock: Callable[[], int] = time.perf_counter_ns
         self.input_ns = 0  # The time spent producing the functions' input. See `timed_as_input`.
+        self.shuffled_rows = 0  # The rows that a reduce task has read so far.
         self._totals: dict[str, _Total] = {}
 
     def begin(self) -> None:
+        self.shuffled_rows = 0
         self._totals = {}
+
+    @property
+    def has_user_functions(self) -> bool:
+        return any(total.label.role != FALLBACK_ROLE for total in self._totals.values())
+
+    def paces(self) -> Iterator[tuple[FunctionLabel, int, int]]:
+        """Yield each function with its nanoseconds and its records so far. Any thread may call this."""
+        for total in list(self._totals.values()):
+            records = total.records
+            # One call for a large group takes long, but more tasks would not divide it.
+            if total.label.role in _GROUP_ROLES:
+                records = max(records, self.shuffled_rows)
+            yield total.label, total.ns, records
 
     def total_of(self, label: FunctionLabel) -> _Total:
         total = self._totals.get(str(label)) or _Total(label)
@@ -55,6 +104,15 @@ class FunctionTimes:
         if len(self._totals) < FUNCTIONS_MAX:
             self._totals[str(label)] = total
         return total
+
+    def new_counter(self, label: FunctionLabel | None, records_in: Callable[[Any], int] | None = None) -> RecordCounter:
+        """Return the counter for a function's next stream of calls. Without a `label`, `paces` ignores it."""
+        counter = RecordCounter(records_in)
+        if label is not None:
+            total = self.total_of(label)
+            total.earlier_records = total.records
+            total.counter = counter
+        return counter
 
     def notes(self) -> tuple[FunctionTime, ...]:
         totals = self._totals.values()

@@ -56,6 +56,8 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     is_rescan: bool = False  # Another stage reads the same source, and its records are those that count as read.
     has_expensive_calls: bool = False  # Whether `is_expensive` holds for one of `functions`, given its options.
     stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.
+    stores_results: bool = False  # It ends with an expensive function, and passes its kept records to the next stage.
+    result_policy: "ErrorPolicy | None" = None  # That of the user's function whose results it stores or writes.
 
 
 def traits_of(function: object) -> FunctionTraits:
@@ -120,6 +122,6 @@ def has_slot_close(function: object) -> bool:
 
 def is_expensive(function: object, limits: "CallLimits | None" = None, policy: "ErrorPolicy | None" = None) -> bool:
     """Return whether a user's function or its options show that its calls are slow, paid for or unreliable."""
-    is_limited = limits is not None and bool(limits.concurrency or limits.rate)
+    is_limited = limits is not None and bool(limits.is_expensive or limits.concurrency or limits.rate)
     is_unreliable = policy is not None and bool(policy.retries or policy.timeout_s)
     return is_limited or is_unreliable or is_async(function) or has_slot_setup(function)

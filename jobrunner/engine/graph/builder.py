@@ -24,6 +24,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.engine.functions.aggregate import is_fold
+from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import CountDistinct, is_built_in_reducer
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import traits_of
@@ -133,6 +134,7 @@ class GraphBuilder:
         sides: tuple[tuple[int, ...], ...] = (),
         broadcasts: Sequence[str] = (),
         label: str = "",
+        limits: CallLimits | None = None,
     ) -> str:
         """Add a stage that shuffles the pairs of all parents with one partitioner and reduces each key.
 
@@ -150,7 +152,7 @@ class GraphBuilder:
             partition = None
         stage = Stage(
             name,
-            StageFunctions(reduce=reduce, combine=combine, partition=partition),
+            StageFunctions(reduce=reduce, combine=combine, partition=partition, limits=limits),
             parents=parents,
             broadcasts=tuple(broadcasts),
             sort_values=sort_values,

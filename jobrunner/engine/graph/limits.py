@@ -116,12 +116,19 @@ def check_call_limits(concurrency: object, rate_limit: object, functions: Sequen
         _check_rate_limit(rate_limit, functions)
 
 
+def read_expensive(expensive: object) -> bool:
+    """Validate and return the option `expensive`. Raises SpecError."""
+    if not isinstance(expensive, bool):
+        raise SpecError(f"expensive= must be True or False, not {expensive!r:.200}")
+    return expensive
+
+
 def check_timeout(function: object, *, concurrency: int | None) -> None:
     """Raise SpecError unless a function with `timeout=` makes one call at a time."""
     if (concurrency or 0) > 1 or (is_async(function) and not concurrency):
         raise SpecError(
-            "timeout= cannot stop one of several concurrent calls, in threads or async: pass concurrency=1, or set a "
-            "timeout in the library that the function calls"
+            "timeout= cannot stop one of several concurrent calls, in threads or async: set a timeout in the library "
+            "that the function calls, as in urlopen(url, timeout=30), or pass concurrency=1 and use more slots"
         )
 
 

@@ -96,7 +96,7 @@ class StageFunctions(msgspec.Struct, frozen=True):
     combine: Any = None
     partition: Callable[..., int] | None = None  # None: by hash, or by range if the reduce stage is sorted.
     maps: tuple[Any, ...] = ()  # One for each source of the job, if their map functions differ. Overrides `map`.
-    limits: CallLimits | None = None  # Limits on the calls of the map function.
+    limits: CallLimits | None = None  # Limits on the calls of the stage's own function.
 
     def for_source(self, source: int) -> "StageFunctions":
         if self.maps:

@@ -16,7 +16,7 @@ from jobrunner.data.formats.registry import manifest_entry, with_schema
 from jobrunner.data.formats.textual.text import TextSink
 from jobrunner.data.storage.mounts import is_on_overlay
 from jobrunner.data.storage.urls import is_local
-from jobrunner.engine.functions.traits import user_functions
+from jobrunner.engine.functions.traits import traits_of, user_functions
 from jobrunner.engine.graph.limits import stage_request
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.balancing import balancing_rules
@@ -178,6 +178,7 @@ def build_plan(
         has_requirements=bool(graph.requirements),
         has_timeouts=graph.has_timeouts,
         large_blobs=large_blobs,
+        given_mappers=request.options["mappers"],
         given_reducers=request.options["reducers"],
         seeds=code.seeds,
         output=replace(outputs[MAIN_OUTPUT], formats=entries, new_files=request.new_files, key=request.key),
@@ -285,6 +286,7 @@ class _StagePlanner:
         formats: Mapping[str, OutputFormat],
     ) -> None:
         self._graph = request.graph
+        self._stages = {stage.name: stage for stage in self._graph.stages}
         self._settings = settings
         self._shuffling = shuffling
         self._has_given_reducers = bool(request.options["reducers"])
@@ -447,10 +449,16 @@ class _StagePlanner:
             return 0
         if self._graph.named_outputs.keys() - {FIELDS_OUTPUT}:
             return 1 if stage.is_reduce else self._consumer_tasks(stage)
-        keeps_unreadable = bool(stage.sources) and self._keeps_unreadable_records
-        if keeps_unreadable or self._graph.keeps_failed_records(stage):
+        if self._keeps_bad_records(stage) and not traits_of(stage.function).stores_results:
             return 1  # Enough for bad records, which are only copied.
         return 0
+
+    def _keeps_bad_records(self, stage: Stage) -> bool:
+        """Return whether a stage keeps bad records of its own, or those that an expensive function passes to it."""
+        if self._graph.keeps_failed_records(stage) or (stage.sources and self._keeps_unreadable_records):
+            return True
+        parents = (self._stages[name] for name in stage.parents)
+        return any(traits_of(parent.function).stores_results and self._keeps_bad_records(parent) for parent in parents)
 
     def _consumer_tasks(self, stage: Stage) -> int:
         """Return the number of tasks among which the output of one task is divided."""

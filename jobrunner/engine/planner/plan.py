@@ -188,6 +188,11 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
         return self.shuffle.reducers
 
     @property
+    def block_partitions(self) -> int:
+        """The number of all partitions in the stage's block files, unless it regroups rows."""
+        return self.output_partitions + self.header_partitions + self.side_partitions
+
+    @property
     def one_to_one(self) -> list[StageName]:
         return [edge.source for edge in self.edges if edge.kind is EdgeKind.ONE_TO_ONE]
 
@@ -231,6 +236,8 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     # its input rows may now be in another order, which input digests do not detect.
     opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
     checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
+    # A hash of the `on_error`, `retries` and `timeout` of each function of a dataset that has one of them.
+    policies: dict[str, str] = msgspec.field(default_factory=dict)
 
     def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
         """Return the location of the record that an attempt may reuse."""
@@ -239,7 +246,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
         return None
 
 
-class JobPlan(CommitPlan, frozen=True):
+class JobPlan(CommitPlan, frozen=True, omit_defaults=True):
     """Everything that a worker needs to run any attempt of the job, except the code.
 
     With a `listing`, workers get no `inputs` and `splits`. Tasks therefore use only `split` and `path_files`.
@@ -271,11 +278,16 @@ class JobPlan(CommitPlan, frozen=True):
     merge_files: bytes = b""  # For a merge into a table, the encoded list of the table's files.
     listing: StoredListing | None = None
     own_split: TaskSplit | None = None  # With a `listing`: the split of the attempt that a slot is running.
+    given_mappers: int | None = None  # The run's `mappers` option.
 
     @property
     def input(self) -> InputPlan:
         """The plan of the first input. Its bad-record policy applies to the whole job."""
         return self.sources[0]
+
+    @property
+    def final_tasks(self) -> int:
+        return sum(stage.tasks for stage in self.stages if stage.final)
 
     @property
     def path_files(self) -> tuple[InputFile, ...]:

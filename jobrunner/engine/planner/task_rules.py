@@ -110,18 +110,19 @@ class TaskRules:
         traits = traits_of(function)
         if not user_functions(function):
             return False
-        if traits.has_expensive_calls or _has_slow_setup(function):
+        limits = stage.functions.limits
+        if traits.has_expensive_calls or (limits and limits.is_expensive) or _has_slow_setup(function):
             return True
 
         has_gpus = stage_request(stage.resources, self._graph.resources).milli_gpus > 0
         if is_fused(function):
             return has_gpus
 
-        # The options of a Job describe the calls of its map functions.
+        # The other options of a Job describe the calls of its map functions.
         if stage.is_reduce or stage.is_inserted or traits.is_stage_function:
             return False
         policy = ErrorPolicy(retries=self._graph.retries, timeout_s=self._graph.timeout_s)
-        return has_gpus or is_expensive(function, stage.functions.limits, policy)
+        return has_gpus or is_expensive(function, limits, policy)
 
 
 def upstream_stages(graph: JobGraph, predicate: Callable[[Stage], bool]) -> set[str]:

@@ -120,6 +120,11 @@ def parameter(name: str) -> str:
     return f"parameter {name!r}"
 
 
+def policy_of(function: str) -> str:
+    """Return the key of a function's `on_error`, `retries` and `timeout` in `RunRecord.values`."""
+    return f"the policy for the bad records of {function}"
+
+
 def run_of(plan: JobPlan) -> RunRecord:
     """Return the record of a plan that keeps finished work."""
     resume = plan.resume
@@ -130,6 +135,7 @@ def run_of(plan: JobPlan) -> RunRecord:
     values[BAD_RECORD_POLICY] = digest(
         [(source.bad_records, source.on_error, source.retries, source.timeout_s) for source in plan.sources]
     )
+    values |= {policy_of(function): policy for function, policy in resume.policies.items()}
     # A function with a timeout runs in a child process, which draws other random numbers from the same seed.
     values |= zip(SEEDS, (f"{seed} {plan.has_timeouts}" for seed in plan.seeds), strict=False)
 

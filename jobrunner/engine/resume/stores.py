@@ -146,6 +146,12 @@ class DirectoryStore(WorkStore):
     def __init__(self, path: str) -> None:
         self.url = path
 
+    def find_in_journals(self, lineage: str, run: str, token: int) -> FinishedTask | None:
+        """Like `find`, in a worker's store, where the tasks of a run share their journals. Raises OSError."""
+        journals = (name for name in self.names(lineage) if name.startswith(f"{run}.") and name.endswith(JOURNAL))
+        tasks = (find_task(self.read(f"{lineage}/{name}"), token) for name in journals)
+        return next(filter(None, tasks), None)
+
     def names(self, directory: str = "") -> list[str]:
         path = os.path.join(self.url, directory)
         refresh(path)

@@ -128,11 +128,10 @@ def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPol
     reporting_progress = partial(with_progress, progress=reader.task.progress)
     yield reporting_progress(function.run_setup())
 
-    guard = ErrorGuard(policy, function.limits, set_up_again=function.set_up_again) if policy else None
     if function.traits.is_stage_function:
         yield from make_calls(function, _style_for_splits(function, reader), [[reader.read(function.traits)]])
     elif function.traits.takes == "records":
-        yield from _call_per_record(function, reader, guard)
+        yield from _call_per_record(function, reader, policy)
     else:
         yield from make_calls(function, _style_for_batches(function), [reader.read(function.traits)])
 
@@ -140,7 +139,10 @@ def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPol
     yield reporting_progress(function.run_close())
 
 
-def _call_per_record(function: UserFunction, reader: InputReader, guard: ErrorGuard | None) -> ResultGroups:
+def _call_per_record(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> ResultGroups:
+    guard = None
+    if policy and not policy.is_default:
+        guard = ErrorGuard(policy, function.limits, set_up_again=function.set_up_again)
     is_slow = False
 
     def steps() -> Iterator[Iterator[object]]:
@@ -161,7 +163,7 @@ def _call_per_record(function: UserFunction, reader: InputReader, guard: ErrorGu
 
     call_concurrently = partial(_call_concurrently, function, guard)
     style = CallStyle(apply=apply, apply_and_copy=apply_and_copy, call_concurrently=call_concurrently)
-    return make_calls(function, style, steps(), guard)
+    return make_calls(function, style, steps(), guard, policy)
 
 
 def _style_for_batches(function: UserFunction) -> CallStyle:
@@ -169,7 +171,8 @@ def _style_for_batches(function: UserFunction) -> CallStyle:
         for batch in batches:
             yield from function.items(call(batch))
 
-    return CallStyle(apply=apply, may_yield=False, call_concurrently=partial(_call_concurrently, function, None))
+    call_concurrently = partial(_call_concurrently, function, None)
+    return CallStyle(apply=apply, may_yield=False, call_concurrently=call_concurrently, records_in=len)
 
 
 def _style_for_splits(function: UserFunction, reader: InputReader) -> CallStyle:

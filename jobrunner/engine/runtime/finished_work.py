@@ -1,26 +1,25 @@
 """Reuse of finished work: an attempt copies a matching result instead of running, and stores its result for reuse.
 
-    a draining worker's attempt ──► verify and copy, or fail ─┬─► link into the local store, and
+    an attempt of this run ───────► verify and copy, or fail ─┬─► link into the local store, and
     an earlier run's record ──────► verify and copy, or run ──┘   upload to the checkpoint
 
+An attempt of the same run is copied from a draining worker, or because its parts have become too narrow.
 A copy is reported like any other result, so its counters and files count exactly once.
 """
 
 import contextlib
 import errno
 import os
-import re
 import shutil
 import sys
-from collections.abc import Callable, Iterator
-from functools import cache
+from collections.abc import Callable, Iterator, Set
+from functools import cache, partial
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
-from jobrunner.commit.directory.paths import part_name
+from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.pickling import order_classes
@@ -28,10 +27,11 @@ from jobrunner.engine.functions.random_numbers import used_generators
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume import records, retention, upgrades
 from jobrunner.engine.resume.records import Environment, FinishedTask, digest, encode_records
-from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, file_chunks, open_store
+from jobrunner.engine.resume.stores import WORKER, DirectoryStore, WorkStore, checkpoint_store, file_chunks, open_store
 from jobrunner.engine.resume.task import opened_files, ray_packages
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.outputs import OutputObserver, open_files
+from jobrunner.engine.runtime.finished_parts import FinishedPart, PartCopier, ReuseError
+from jobrunner.engine.runtime.outputs import OutputObserver
 from jobrunner.engine.runtime.user_code import original_error
 from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shuffle.files.blocks import adopt_block
@@ -41,7 +41,8 @@ from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapR
 from jobrunner.support.errors import CorruptData, NonRetryableError, StorageFailed
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
-from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
+from jobrunner.support.spec.error_policy import function_counted_as
+from jobrunner.support.spec.file_counts import UNREADABLE
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system.files import make_directories, open_with_named_errors, remove_tree
@@ -56,11 +57,7 @@ _PARAMS_READ_MAX = 100
 # The masters store each distinct rerun reason, so larger stages omit file names.
 _TASKS_WITH_FILE_NAMES_MAX = 100
 
-_PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
-
-
-class _ReuseError(Exception):
-    """A finished task cannot be reused. The message completes the sentence "the tasks run because ..."."""
+_ROW_COPY = "r"  # Follows the stored name of a part in that of its row copy.
 
 
 def run_or_reuse(
@@ -121,10 +118,10 @@ class _RecordedAttempt(OutputObserver):
 
         self._writers: list[tuple[str, OutputWriter]] = []  # The output's name and the writer of each file.
         self._files: dict[str, str | _LocalCopy] = {}  # The local path or the copy of each output file, by name.
+        self._row_copies: dict[int, _LocalCopy] = {}  # By position in `_writers`.
 
-        stage = plan.stage(run.start.attempt.stage)
+        stage = self._stage = plan.stage(run.start.attempt.stage)
         self._fingerprints = [fingerprint for fingerprint in resume.fingerprints if fingerprint.stage == stage.name]
-        self._side_partitions = stage.side_partitions
         self._schemas = dict(run.start.schemas)
         if run.start.schema:
             self._schemas[stage.output] = run.start.schema
@@ -140,12 +137,12 @@ class _RecordedAttempt(OutputObserver):
                 if may_rerun and self._is_unread():
                     return self._copy(store, replace(record, block=""))
                 result = self._copy(store, record)
-            except _ReuseError as reason:
+            except ReuseError as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
                 # A copy that turned out to be damaged has created files.
                 self.close()
             else:
-                self._keep(replace(record, report=result), store)
+                self._keep_copy(record, result, store)
                 return result
 
         named_files = {path for fingerprint in self._fingerprints for path in fingerprint.files}
@@ -164,7 +161,9 @@ class _RecordedAttempt(OutputObserver):
             environment="",
             report=result,
             input=self._hash_input_digests(),
-            reads=_values_read(result, has_side_partitions=self._side_partitions > 1),
+            reads=_values_read(
+                result, self._resume.policies.keys(), has_side_partitions=self._stage.side_partitions > 1
+            ),
             schemas=self._schemas,
             opened=observed.files,
             reuse_blocker=observed.reuse_blocker,
@@ -176,11 +175,12 @@ class _RecordedAttempt(OutputObserver):
         return result
 
     def close(self) -> None:
-        for copy in self._files.values():
+        for copy in (*self._files.values(), *self._row_copies.values()):
             if isinstance(copy, _LocalCopy):
                 copy.delete()
         self._writers = []
         self._files = {}
+        self._row_copies = {}
 
     # --- finding a record ---
 
@@ -193,18 +193,33 @@ class _RecordedAttempt(OutputObserver):
         return attempt.attempt == 0 and attempt.partition in self._resume.unread.get(attempt.stage, ())
 
     def _take_over(self, earlier: EarlierAttempt) -> AttemptResult:
-        """Copy the output of a draining worker, or raise LostOutput. The task cannot run: its input may be gone."""
-        store = self._open(WORKER + earlier.address)
+        """Copy the output of a draining worker, or convert narrow parts. The task cannot run: its input may be gone.
+
+        Raises LostOutput.
+        """
         try:
-            with self._translating_errors(store):
-                record = store.find(self._resume.lineage, self._resume.run, earlier.token)
-            if record is None:
-                raise _ReuseError("their output was deleted")
+            store, record = self._find(earlier)
             result = self._copy(store, record)
-        except _ReuseError as reason:
+        except ReuseError as reason:
             raise LostOutput([self._start.attempt], LossKind.MISSING, str(reason)) from None
-        self._keep(replace(record, report=result), store)
+        self._keep_copy(record, result, store)
         return result
+
+    def _find(self, earlier: EarlierAttempt) -> tuple[WorkStore, FinishedTask]:
+        """Return the record of an attempt of this run, and its store. Raises ReuseError."""
+        lineage = self._resume.lineage
+        # A worker serves only its first store. Parts may be in another, which the workers of one machine share.
+        for directory in map(DirectoryStore, self._local_stores[1:]):
+            with contextlib.suppress(OSError):
+                if record := directory.find_in_journals(lineage, self._resume.run, earlier.token):
+                    return directory, record
+
+        store = self._open(WORKER + earlier.address)
+        with self._translating_errors(store):
+            record = store.find(lineage, self._resume.run, earlier.token)
+        if record is None:
+            raise ReuseError("their output was deleted")
+        return store, record
 
     def _load_earlier_record(self, journal: int, offset: int, length: int) -> tuple[WorkStore, FinishedTask]:
         resume = self._resume
@@ -214,7 +229,7 @@ class _RecordedAttempt(OutputObserver):
         with self._translating_errors(store):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
-            raise _ReuseError("their record is damaged")
+            raise ReuseError("their record is damaged")
 
         environment = resume.environments[record.environment]
         for name, value in environment.items():
@@ -222,18 +237,18 @@ class _RecordedAttempt(OutputObserver):
                 continue
             if upgrades.is_of_other_release(environment):
                 raise NonRetryableError(upgrades.refusal(environment, f"{name} changed"))
-            raise _ReuseError(f"{name} changed")
+            raise ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
             versions = {opened_files.observer.version_of(copy) for copy in ray_packages.current_copies(path)}
             if (versions or {""}) != {version}:
                 if path.startswith(opened_files.VARIABLE_PREFIX):
-                    raise _ReuseError(f"{path} changed")
+                    raise ReuseError(f"{path} changed")
                 if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
-                    raise _ReuseError("a file that the code opens changed")
-                raise _ReuseError(f"the file {path!r} changed")
+                    raise ReuseError("a file that the code opens changed")
+                raise ReuseError(f"the file {path!r} changed")
 
         if record.input != self._hash_input_digests():
-            raise _ReuseError("a task that they read produced different output")
+            raise ReuseError("a task that they read produced different output")
         return store, record
 
     @contextlib.contextmanager
@@ -244,19 +259,19 @@ class _RecordedAttempt(OutputObserver):
         """
         unreachable_marker = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
         if unreachable_marker.exists():
-            raise _ReuseError(f"{store} could not be read")
+            raise ReuseError(f"{store} could not be read")
         try:
             yield
         except FileNotFoundError:
-            raise _ReuseError("their output was deleted") from None
+            raise ReuseError("their output was deleted") from None
         except CorruptData:
-            raise _ReuseError("their output is damaged") from None
+            raise ReuseError("their output is damaged") from None
         except OSError as error:
             if self._is_checkpoint(store):
                 raise StorageFailed(f"cannot read the checkpoint: {error}") from None
             if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
                 make_directories(unreachable_marker, levels=2)
-            raise _ReuseError(f"{store} could not be read") from None
+            raise ReuseError(f"{store} could not be read") from None
 
     def _is_checkpoint(self, store: WorkStore) -> bool:
         return self._checkpoint is not None and store.url == self._checkpoint.url
@@ -285,7 +300,7 @@ class _RecordedAttempt(OutputObserver):
     # --- copying ---
 
     def _copy(self, store: WorkStore, record: FinishedTask) -> AttemptResult:
-        """Make a record's files the output of this attempt, and return its report. Raises _ReuseError."""
+        """Make a record's files the output of this attempt, and return its report. Raises ReuseError."""
         start = self._start
         report = record.report
         params_read = {name: is_read for name, is_read in report.notes.params_read.items() if name in self._plan.params}
@@ -310,37 +325,27 @@ class _RecordedAttempt(OutputObserver):
         try:
             with open_with_named_errors(copy) as file:
                 file.writelines(self._chunks(store, record.block))
-            return adopt_block(copy, path, report)
+            return adopt_block(copy, path, report, partitions=self._stage.block_partitions)
         except CorruptData:
-            raise _ReuseError("their output is damaged") from None
+            raise ReuseError("their output is damaged") from None
         finally:
             copy.unlink(missing_ok=True)
 
     def _copy_parts(self, store: WorkStore, record: FinishedTask, files: list[OutputFile]) -> list[OutputFile]:
-        for output_name, schema in self._schemas.items():
-            if _has_narrower_types(schema, [file for file in files if file.output == output_name]):
-                raise _ReuseError("other parts have wider column types")
-        with open_files(self._plan, self._start) as output:
-            with finishing_in_background() as finish:
-                for file, stored_name in zip(files, record.parts, strict=True):
-                    writer = output.create(self._renumbered_name(file), file.output)
-                    self.on_file(file.output, writer)
-                    for chunk in self._chunks(store, stored_name):
-                        writer.write(chunk)
-                    writer.records = file.records
-                    writer.types = file.types
-                    writer.schema = file.schema
-                    writer.flush()
-                    copied = writer.describe(file.output)
-                    if (copied.bytes, copied.checksum) != (file.bytes, file.checksum):
-                        raise _ReuseError("their output is damaged")
-                    finish(writer)
-            return output.seal()
+        parts = [
+            FinishedPart(file, partial(self._chunks, store, name), partial(self._chunks, store, name + _ROW_COPY))
+            for file, name in zip(files, record.parts, strict=True)
+        ]
+        return PartCopier(self._plan, self._start, self._run.scratch, self).copy(parts)
 
-    def _renumbered_name(self, file: OutputFile) -> str:
-        """Return the name that this attempt gives to a file of an earlier attempt."""
-        number = self._plan.part_number(self._start.attempt, file.output)
-        return _PART_NUMBER.sub(part_name(number, ""), file.file, count=1)
+    def _keep_copy(self, record: FinishedTask, result: AttemptResult, store: WorkStore) -> None:
+        """Store a result that was copied from `record`. If its parts were converted, `store` has other files."""
+        if isinstance(record.report, OutputResult):
+            schemas = [writer.schema for _, writer in self._writers]
+            if schemas != [file.schema for file in record.report.files]:
+                self._keep(replace(record, report=result, schemas=self._schemas))
+                return
+        self._keep(replace(record, report=result), store)
 
     # --- keeping ---
 
@@ -360,6 +365,14 @@ class _RecordedAttempt(OutputObserver):
                 bytes_max = self._resume.bytes_max
             copy = self._files[writer.name] = _LocalCopy(path, bytes_max)
             writer.on_write = copy.write
+
+    def on_row_copy(self, writer: OutputWriter) -> Callable[[bytes], None] | None:
+        if not self._local_stores or retention.is_disk_nearly_full(self._run.directory):
+            return None
+        make_directories(os.path.dirname(self._run.scratch), levels=1)
+        number = len(self._writers) - 1
+        copy = self._row_copies[number] = _LocalCopy(f"{self._run.scratch}.{number}{_ROW_COPY}", self._resume.bytes_max)
+        return copy.write
 
     def _keep(self, record: FinishedTask, source: WorkStore | None = None) -> None:
         """Store an attempt's result. If it was copied from the store `source`, that store gets only a new record."""
@@ -452,6 +465,9 @@ class _RecordedAttempt(OutputObserver):
                 os.write(descriptor, encode_records(*first_records))
             self._link_run(f"{directory}/{record.run}.run{records.JOURNAL}")
             if all(self._link(path, f"{directory}/{name}") for path, name in zip(paths, record.files, strict=False)):
+                for number, copy in self._row_copies.items():
+                    if copy.path:
+                        self._link(copy.path, f"{directory}/{record.parts[number]}{_ROW_COPY}")
                 os.write(descriptor, encode_records(record))
         finally:
             os.close(descriptor)
@@ -530,15 +546,11 @@ class _LocalCopy:
         self.path = ""
 
 
-def _has_narrower_types(schema: str, files: list[OutputFile]) -> bool:
-    """Return whether these files have narrower types than the output's `schema`, and must be written again."""
-    if schemas := {file.schema for file in files if file.schema}:
-        return any(merge_schemas(schema, written) != written for written in schemas)
-    return is_row_schema(schema) and any(file.records for file in files)
+def _values_read(result: AttemptResult, own_policies: Set[str], *, has_side_partitions: bool) -> tuple[str, ...]:
+    """Return the names of the parameters, seeds and other values that this process's last attempt depends on.
 
-
-def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[str, ...]:
-    """Return the names of the parameters, seeds and other values that this process's last attempt depends on."""
+    `own_policies` are the functions that have a policy for bad records apart from the job's.
+    """
     params_read = params.names_read
     used_flags = used_generators()
     reads = [seed for seed, is_used in zip(records.SEEDS, used_flags, strict=False) if is_used]
@@ -551,7 +563,9 @@ def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[s
         reads.append(records.ALL_PARAMETERS)
     else:
         reads += [records.parameter(name) for name in params_read - {params.TASK_NUMBER, params.TASK_COUNT}]
-    if "input.bad_records" in result.counters:
+    failed = {function_counted_as(name) for name, counts in result.notes.calls.items() if counts.failed}
+    reads += map(records.policy_of, sorted(failed & own_policies))
+    if UNREADABLE in result.counters or failed - own_policies:
         reads.append(records.BAD_RECORD_POLICY)
     return tuple(reads)
 

@@ -25,7 +25,7 @@ from jobrunner.engine.shuffle.files.blocks import block_file
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
+from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, SlowFunction, Start
 from jobrunner.support.ids import AttemptId, StageName, Token
 
 _LENGTH = struct.Struct("<I")
@@ -200,6 +200,7 @@ class InputMoved(IpcMessage, frozen=True):
 
 class ProgressMade(IpcMessage, frozen=True):
     token: Token
+    slow_function: SlowFunction | None = None
 
 
 class InputArriving(IpcMessage, frozen=True):

@@ -26,15 +26,15 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.adapters import InputReader, map_results
 from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input, new_bad_records, new_task
 from jobrunner.engine.runtime.results import write_results
-from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors
+from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors, source_of_results
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import BadInput
 from jobrunner.support.failpoints import failpoint
-from jobrunner.support.spec.error_policy import error_policy
+from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spec.file_counts import RESCANNED
-from jobrunner.support.spec.notes import INPUT_LEFT_UNREAD, AttemptNotes, CallCounts
+from jobrunner.support.spec.notes import INPUT_LEFT_UNREAD, AttemptNotes
 from jobrunner.support.system.files import empty_directory
 
 _OUTPUT_ERRORS = (UnsupportedKey, BadPair, BadValue, BadOutput)
@@ -65,7 +65,7 @@ def run_map(
         )
         with running(task):
             function = prepare_map(code, plan.input.timeout_s)
-            mapper = MapRunner(records, function, task, name=_name_of_map(code, stage))
+            mapper = MapRunner(records, function, task, name=_name_of_map(code, stage), has_results=stage.has_results)
             result = write_results(run, plan, code, mapper, input_digest)
         stopwatch.add_bytes("read", records.bytes)
         return result
@@ -117,26 +117,28 @@ def _open_input(
 class MapRunner:
     """Applies a map function to an attempt's input. With a `name`, the calls of its function are counted."""
 
-    def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
+    def __init__(
+        self, records: MapInput, function: UserFunction, task: Task, *, name: str = "", has_results: bool = False
+    ) -> None:
         self.function = function
         self.task = task
         self.gives = function.traits.gives  # The form of the function's results, such as "records" or "batches".
         self.written = 0  # The number of output records, which `write_results` counts.
         self.bad = records.bad
-        self._name = name
+        self._source_of_results = source_of_results("map", function.name, function.traits)
         self._input = records
         self._reader = InputReader(records, task)
 
+        plan = self.bad.plan
+        self._policy = ErrorPolicy(plan.on_error, plan.retries, name, plan.timeout_s) if name else None
+        self.result_policy = function.traits.result_policy or (self._policy if has_results else None)
+
     def results(self) -> Iterator[Any]:
-        policy = error_policy(self.bad.plan.on_error, self.bad.plan.retries, self.bad.plan.timeout_s or None)
-        if policy is None or not self._name:
-            return map_results(self.function, self._reader)
-        return map_results(self.function, self._reader, msgspec.structs.replace(policy, name=self._name))
+        return map_results(self.function, self._reader, self._policy)
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
         """Return the attempt's nonzero counters, and its notes, such as warnings and bad records."""
         bad = self.bad
-        calls = bad.calls
         if bad.is_repeated_read:
             return {}, AttemptNotes()
 
@@ -151,15 +153,15 @@ class MapRunner:
             elif message := bad.nothing_parsed_error():
                 self.task.provisional_errors[key] = message
 
-        # Count calls anyway: a resumed run with `on_error` may reuse this task.
-        if self._name and not calls:
-            calls = {self._name: CallCounts(self._reader.records)}
         built_in = {**self._input.counters(self._reader.records), "map.output_records": self.written}
         if self.function.traits.is_rescan:
             built_in[RESCANNED] = self._reader.records
         nonzero = {name: count for name, count in built_in.items() if count}
         notes = msgspec.structs.replace(
-            self.task.notes(), bad_records=bad.by_file, calls=calls, undecodable_lines=self._input.undecodable_lines()
+            self.task.notes(),
+            bad_records=bad.by_file,
+            calls=bad.counted_calls(),
+            undecodable_lines=self._input.undecodable_lines(),
         )
         return {**self.task.counter_values(), **nonzero, **bad.counters}, notes
 
@@ -171,7 +173,7 @@ class MapRunner:
         on by the time that the pair is checked.
         """
         try:
-            with name_function_in_errors(f"map function {self.function.name}", *_OUTPUT_ERRORS):
+            with name_function_in_errors(self._source_of_results, *_OUTPUT_ERRORS):
                 yield
         except BaseException as error:
             if isinstance(error, UnicodeDecodeError) and self.gives == "tables":

@@ -33,9 +33,11 @@ from jobrunner.data.formats.outputs import BadOutput, PartWriter, part_sink, wri
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import PartFileSplitter
 from jobrunner.data.formats.values.row_buffer import RowBuffer, SerializedRows, as_bad_output
+from jobrunner.data.formats.values.row_copies import copy_of
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.keys import encode_keys
+from jobrunner.engine.functions.timing import function_times
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.user_code import name_function_in_errors
@@ -69,6 +71,15 @@ class OutputObserver:
     def on_file(self, output: str, writer: OutputWriter) -> None:
         """Handle a new file, which is still empty."""
 
+    def on_row_copy(self, writer: OutputWriter) -> Callable[[bytes], None] | None:
+        """Return a function that appends to the row copy of the latest file, or None to keep none."""
+        return None
+
+    def row_copy_of(self, writer: OutputWriter, output: OutputPlan) -> Callable[[bytes], None] | None:
+        """Like `on_row_copy`, unless the file itself is all that its conversion to a wider schema needs."""
+        sink = part_sink(output.format)
+        return self.on_row_copy(writer) if sink.shares_schema and not sink.is_lossless else None
+
     def copies_for(self, output: str, attempt: AttemptId) -> list[Any] | None:
         """Return the list that receives a copy of each pair or row of an attempt, or None."""
         return None
@@ -86,6 +97,17 @@ class OutputObserver:
 
 # By job, because a task may itself run a job inline.
 _observers: dict[JobId, OutputObserver] = {}
+
+
+def is_observed(job: JobId) -> bool:
+    return job in _observers
+
+
+def write_rows(writer: PartWriter, batches: Iterable[pa.RecordBatch], row_copy: Callable[[bytes], None] | None) -> None:
+    for batch in batches:
+        writer.write_batch(batch)
+        if row_copy is not None:
+            row_copy(copy_of(batch))
 
 
 class NamedRows:
@@ -344,6 +366,9 @@ class FinalOutputs:
 
     def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
         buffer = self._buffer(self._stage.output)
+        screen = self._task.result_screen
+        if screen is not None and screen.skips:
+            buffer.screen = screen
         fill(buffer)
         self._store_result(buffer)
         return buffer.records
@@ -418,13 +443,15 @@ class FinalOutputs:
     def _write_parts(self, name: str, buffer: RowBuffer) -> None:
         output = self._row_output(name)
         schema = buffer.file_schema()
+        # A task that has called no function of the user can simply run again.
+        may_need_copy = buffer.may_widen and self._plan.final_tasks > 1 and function_times.has_user_functions
         with finishing_in_background() as finish:
             files = _files_of(buffer, part_sink(output.format).file_bytes_max())
             for number, (directory, suffix, splitter) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
+                row_copy = self._observer.row_copy_of(file, output) if may_need_copy else None
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
-                    for batch in splitter.batches(file.tell, writer.needs_new_file):
-                        writer.write_batch(batch)
+                    write_rows(writer, splitter.batches(file.tell, writer.needs_new_file), row_copy)
                 file.records = writer.records
                 # The first part has the types of all the attempt's parts. Reserved outputs need no common schema.
                 if number == 0 and name not in RESERVED_OUTPUTS:

@@ -397,4 +397,6 @@ def may_be_caused_by_record(error: BaseException) -> bool:
         return error.is_record_error
     if is_debugger_quit(error):
         return False
+    if getattr(error, "is_bad_result", False):
+        return True
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

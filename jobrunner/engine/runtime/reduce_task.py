@@ -19,6 +19,7 @@ from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.timing import function_times
 from jobrunner.engine.functions.traits import Gives, is_stage_function, traits_of
 from jobrunner.engine.functions.user_function import BadPair, function_name, prepare_function
 from jobrunner.engine.graph.stages import StageFunctions
@@ -29,7 +30,7 @@ from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input, new_bad_r
 from jobrunner.engine.runtime.outputs import open_outputs
 from jobrunner.engine.runtime.progress import StepTimer
 from jobrunner.engine.runtime.results import write_results
-from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors, raised_by_user
+from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors, raised_by_user, source_of_results
 from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun, join_small_runs
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator
@@ -95,6 +96,7 @@ class ReduceRunner:
             self.gives = traits_of(reducer).gives
         elif gives_rows(reducer) and not stage.shuffle.sort_values and not stage.side_partitions:
             self.gives = "shuffle_rows"  # The pairs stay in the shuffle's encoding, and never become Python values.
+        self.result_policy = traits_of(reducer).result_policy
         self._fetched = fetched
         self._reducer = reducer
         self._stage = stage
@@ -108,6 +110,7 @@ class ReduceRunner:
         runs = _runs_to_merge(self._fetched.runs, self._stage.shuffle, self.task)
         if traits_of(self._reducer).takes == "stored":
             # The reducer takes the batches as the maps wrote them, without a merge.
+            function_times.shuffled_rows = sum(edge.rows for edge in self._fetched.stored)
             function = prepare_function(self._reducer, "reduce")
             yield function.with_setup_and_close(function.call(self._fetched.stored))
         elif self.gives == "shuffle_rows":
@@ -122,7 +125,8 @@ class ReduceRunner:
         if self._stage.has_results:
             # The results are job output, not the input of another function.
             error_types = (BadPair, BadOutput)
-        with name_function_in_errors(f"reduce function {function_name(self._reducer)}", *error_types):
+        source = source_of_results("reduce", function_name(self._reducer), traits_of(self._reducer))
+        with name_function_in_errors(source, *error_types):
             try:
                 yield
             except Exception as error:
@@ -142,7 +146,7 @@ class ReduceRunner:
         counters = self.task.counter_values()
         if self.written:
             counters["reduce.output_records"] = self.written
-        notes = msgspec.structs.replace(self.task.notes(), bad_records=self.bad.by_file, calls=self.bad.calls)
+        notes = msgspec.structs.replace(self.task.notes(), bad_records=self.bad.by_file, calls=self.bad.counted_calls())
         return counters | self.bad.counters, notes
 
 
@@ -161,4 +165,5 @@ class ProgressReportingRun:
     def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._run.batches():
             self._progress()
+            function_times.shuffled_rows += len(batch)
             yield batch

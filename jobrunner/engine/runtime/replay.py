@@ -6,6 +6,7 @@ they depend on: it reuses their finished work if the plan names it, and otherwis
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -14,13 +15,16 @@ import msgspec
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.planner.plan import JobPlan, blob_hash
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.finished_parts import PartCopier, ReuseError
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_whole_plan
+from jobrunner.engine.runtime.local_parts import LocalParts
+from jobrunner.engine.runtime.outputs import OutputObserver, is_observed
 from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of
 from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, MapResult, OutputResult, Start
 from jobrunner.support.errors import SpecError
-from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.support.ids import AttemptId, SessionId, StageName, TaskId, Token
 from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.time_limit import check_time_limit
 
@@ -85,6 +89,8 @@ class LocalAttempts:
         self.finished: tuple[str, ...] = ()  # The directories that hold finished work.
         self.cluster_token = ""
         self.certificates: Certificates | None = None
+        self.converts_parts = False  # Whether a second attempt of a final task converts the parts of the first.
+        self._sealed: dict[TaskId, tuple[OutputResult, LocalParts]] = {}
         self._resume = code.plan.resume
         self._tokens = count(1)
         self._specs = {spec.name: spec for spec in code.plan.stages}
@@ -125,10 +131,29 @@ class LocalAttempts:
             finished=self.finished,
         )
 
+        if spec.final and self.converts_parts and not is_observed(self._job):
+            return self._run_or_convert(run)
         done = self._code[spec.name].run_attempt(run, check_time_limit, None)
         if isinstance(done, MapResult):
             self._map_results[attempt] = done
         return done
+
+    def _run_or_convert(self, run: ipc.ExecuteAttempt) -> OutputResult:
+        start = run.start
+        code = self._code[start.attempt.stage]
+        prefix = self.work_directory / f"parts-{start.token}"
+        if start.attempt.task in self._sealed:
+            earlier, parts = self._sealed[start.attempt.task]
+            with suppress(ReuseError):
+                files = PartCopier(code.plan, start, run.scratch, OutputObserver()).copy(list(parts.parts()))
+                return msgspec.structs.replace(earlier, attempt=start.attempt, token=start.token, files=files)
+
+        parts = LocalParts(prefix)
+        with parts.observing(self._job):
+            result = code.run_attempt(run, check_time_limit, None)
+        assert isinstance(result, OutputResult)
+        self._sealed[start.attempt.task] = result, parts
+        return result
 
     def delete_output(self, name: StageName) -> None:
         """Delete the block files of a stage. No task may read them afterwards."""

@@ -26,6 +26,7 @@ from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.bad_results import ResultScreen
 from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, block_report, open_outputs
 from jobrunner.engine.runtime.progress import StepTimer, with_progress
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator
@@ -35,6 +36,7 @@ from jobrunner.engine.shuffle.repartition import RowForwarder, sampled_range_bou
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import BAD_RECORDS, TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
+from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spec.notes import AttemptNotes
 
 _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
@@ -52,6 +54,7 @@ class TaskRunner(Protocol):
     task: Task
     bad: BadRecords
     gives: Gives
+    result_policy: ErrorPolicy | None  # That of the user's function whose results are written.
     written: int  # The number of records written. The writer of the results sets it.
 
     def results(self) -> Iterator[Any]:
@@ -71,6 +74,8 @@ def write_results(
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
     is_reduce = stage.kind is TaskKind.REDUCE
+    if runner.result_policy is not None:
+        runner.task.result_screen = ResultScreen(runner.result_policy, "writing" if stage.has_results else "storing")
     if stage.has_results:
         # The results are the records of an output, rather than the input of another function.
         write = _OUTPUT_METHODS[runner.gives]
@@ -80,7 +85,7 @@ def write_results(
             runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
             with runner.locate_errors(), reporting_fallbacks("write"):
                 results = with_progress(runner.results(), runner.task.progress)
-                runner.written = write(outputs, results)
+                _count_results(runner, write(outputs, results))
             runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)
 
@@ -93,6 +98,12 @@ def write_results(
     # Weights are the sizes of the largest partitions and keys.
     has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
     return block_report(run.start, summary, input_digest, runner.tally, has_weights=has_weights)
+
+
+def _count_results(runner: TaskRunner, written: int) -> None:
+    runner.written = written
+    if runner.task.result_screen is not None:
+        runner.task.result_screen.counts.records += written
 
 
 def _store(
@@ -118,7 +129,7 @@ def _store(
             writer = _pair_writer(run, stage, code, task)
 
         with runner.locate_errors():
-            runner.written = _add_results(writer, runner, results)
+            _count_results(runner, _add_results(writer, runner, results))
         task.progress()
         runner.bad.flush()
 

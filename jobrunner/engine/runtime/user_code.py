@@ -17,6 +17,8 @@ import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.read_context import BadRecord
 from jobrunner.data.storage.filesystem import InputChanged
+from jobrunner.engine.functions.traits import FunctionTraits
+from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.runtime.cursor import TracedBatch, shown_record_of
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.error_text import shorten
@@ -80,6 +82,17 @@ class IsolatedError(Exception):
         super().__init__(report.message)
         self.report = report
         self.is_record_error = is_record_error
+
+
+def source_of_results(role: str, name: str, traits: FunctionTraits) -> str:
+    """Return what an error about a stage's results names. A dataset's stage has several functions, or none."""
+    if traits.functions is None:
+        return f"{role} function {name}"
+    if traits.result_policy is not None:
+        return f"the results of {traits.result_policy.name}"
+    if traits.functions:
+        return f"the records after {function_name(traits.functions[-1])}"
+    return "the records of the dataset"
 
 
 @contextmanager

@@ -1,13 +1,17 @@
-"""The handover of a draining worker's map output. Its tasks are reopened, and their next attempts copy the output."""
+"""The handover of a draining worker's map output. Its tasks are reopened, and their next attempts copy the output.
+
+The tasks of a final stage are "moving" in the same way while their parts are converted (see output_schemas.py).
+"""
 
 from collections.abc import Iterator
 
-from jobrunner.master.apply.lost_output import cancel_move, reopen, rerun
+from jobrunner.master.apply.lost_output import cancel_move, reopen, rerun, rerun_inputs
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.client import WorkRetention
+from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import EarlierAttempt
 from jobrunner.support.ids import SessionId, Token
 
@@ -45,12 +49,22 @@ def earlier_attempt(state: MasterState, stage: StageRecord, partition: int) -> E
     """Return the attempt whose output a moving task copies, or None for any other task."""
     if partition not in stage.moving:
         return None
+    if stage.spec.final:
+        return stage.moving[partition]
     address = state.address_of(SessionId(stage.owner[partition]))
     return EarlierAttempt(Token(stage.done_token[partition]), address)
 
 
 def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     """Recompute the output of a moving task, if it is still needed."""
+    if stage.spec.final:
+        del stage.moving[partition]
+        for running in stage.attempts_of(partition):
+            state.drop_attempt(running, EndCause.LOST_INPUT, "the parts that it was to convert are lost")
+        rerun_inputs(state, job, stage, [partition])
+        job.version += 1
+        return
+
     # Recomputing needs the task's input, which copying did not, and that input may have been lost. Although the task is
     # already open, pass it through `rerun`, which also reopens the upstream tasks.
     cancel_move(state, job, stage, partition)

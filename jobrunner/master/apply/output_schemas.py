@@ -1,15 +1,19 @@
 """One schema for all parts of an output, although tasks write them independently.
 
-    seal a part ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_parts ─► rerun those tasks ─► commit
+    seal a part ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_parts ─► rewrite those parts ─► commit
 
 An attempt starts with the schema of the parts sealed so far. A part is "narrow" if it had no rows, only None, fewer
 fields or narrower numeric types, and was sealed before a wider one. Only narrow parts are rewritten. Schemas only
 widen, so the rewriting ends. Nothing is published before that.
+
+A task that has called the user's functions must not call them again. It becomes "moving" (see handover.py), so that its
+next attempt converts the parts that its worker has kept. It runs again only if that fails.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import (
@@ -18,9 +22,12 @@ from jobrunner.master.state.tasks import (
 )
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import (
+    EarlierAttempt,
     OutputResult,
 )
+from jobrunner.support.ids import Token
 from jobrunner.support.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
+from jobrunner.support.spec.notes import FALLBACK_ROLE
 
 
 def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
@@ -64,8 +71,23 @@ def _is_narrow(job: JobRecord, stage: StageRecord, files: Sequence[OutputFile]) 
     return has_pairs and is_row_schema(job.schema_of(stage))
 
 
+def _attempts_to_convert(
+    state: MasterState, job: JobRecord, stage: StageRecord, winners: Mapping[int, SealedOutput]
+) -> dict[int, EarlierAttempt]:
+    """Return the winners whose parts are to be converted, by partition, each with the worker that has kept them."""
+    functions = job.tally.of_stage(stage.spec.name).functions.values()
+    has_calls = any(function.label.role != FALLBACK_ROLE for function in functions)
+    if state.level < 2 or job.submit.keeps is None or not has_calls:
+        return {}
+    return {
+        partition: EarlierAttempt(Token(winner.token), state.address_of(winner.session))
+        for partition, winner in winners.items()
+        if winner.session in state.sessions.live
+    }
+
+
 def reopen_narrow_parts(state: MasterState, job: JobRecord) -> list[tuple[StageRecord, list[int]]]:
-    """Reopen the sealed partitions whose schema differs from the job's, and return them by stage.
+    """Reopen the sealed partitions whose schema differs from the job's, and return those that must run again.
 
     All partitions must be sealed.
     """
@@ -86,6 +108,7 @@ def reopen_narrow_parts(state: MasterState, job: JobRecord) -> list[tuple[StageR
             # The narrow parts belong to another final stage.
             continue
 
+        earlier = _attempts_to_convert(state, job, stage, {partition: winners[partition] for partition in narrow})
         for partition in narrow:
             job.add_written(winners[partition].files, -1)  # Subtracts these files from the job's totals.
         state.locks.unseal(id, stage.spec.name, narrow)
@@ -96,7 +119,8 @@ def reopen_narrow_parts(state: MasterState, job: JobRecord) -> list[tuple[StageR
 
         cause = f"{len(narrow)} of {stage.spec.tasks} parts had a schema other than {schema}"
         job.add_event(state.at_ms, "rewritten", cause=cause)
-        reopened.append((stage, list(narrow)))
+        stage.moving.update(earlier)
+        reopened.append((stage, [partition for partition in narrow if partition not in earlier]))
 
     job.version += 1
     return reopened

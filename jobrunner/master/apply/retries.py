@@ -69,7 +69,7 @@ def fail_attempt(
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
     if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:
-        # A copy from a draining worker failed.
+        # A copy from a draining worker failed, or the conversion of narrow parts.
         handover.copy_failed(state, job, stage, partition)
     if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
         stage.isolated[partition] = _next_isolation(stage.isolated.get(partition, IsolationLevel.NONE), failure)

@@ -12,7 +12,7 @@
 Map output has no lasting winner, since it is lost with its worker: see lost_output.py. retries.py handles failures.
 """
 
-from jobrunner.master.apply import access, disk_space, lost_output, retries
+from jobrunner.master.apply import access, disk_space, handover, lost_output, retries
 from jobrunner.master.apply.accounting import add_to_tally, check_stage_totals, record_run_statistics
 from jobrunner.master.apply.output_schemas import reopen_narrow_parts, widen_schema
 from jobrunner.master.locks.table import SealedOutput
@@ -127,6 +127,9 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     # the new output, so accepting this result would lose or duplicate keys.
     if not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
+        if partition in stage.moving:
+            # Another conversion of the same parts would be rejected too.
+            handover.copy_failed(state, job, stage, partition)
         return Verdict.LOST
 
     if message := widen_schema(job, stage, item):

@@ -39,6 +39,7 @@ from jobrunner.protocol.worker import (
     Instruct,
     MapResult,
     OutputResult,
+    SlowFunction,
     WorkerHeartbeat,
 )
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
@@ -146,6 +147,7 @@ class Controller:
         self._access = AccessMonitor(self._capacity, self.health)
 
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
+        self.slow_functions: dict[JobId, SlowFunction] = {}  # The first that a task of each job has reported.
         self._lacking_bytes: dict[SessionId, int] = {}  # The disk space that workers asked for since the last tick.
         self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The autoscaler's latest request.
         self._scaled_at = now
@@ -190,7 +192,7 @@ class Controller:
                 self._median_run_ms[key] = update_median(median_ms, mean_ms)
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
                     # Skip copies of finished work: they are so fast that any real task would look like a straggler.
-                    self._stragglers.record_run_time(*key, mean_ms)
+                    self._stragglers.record_run_time(*key, session, mean_ms)
 
                 # Shorter run times may be dominated by CPU contention.
                 if max(mean_ms, median_ms) > LONG_MS:
@@ -359,9 +361,15 @@ class Controller:
             for attempt in self._stragglers.overtaken(state, id):  # Those that lost to a speculative attempt.
                 self.health.record_overtaken(id, str(attempt.task), now)
             self._stragglers.find_stragglers(state, id, self.health.slowdown(id))
+            self._note_slow_functions(state, id)
             self._update_capacity(state, id)
             self._lending.update(state, id, worker.waiting)
         return instructions
+
+    def _note_slow_functions(self, state: MasterState, id: SessionId) -> None:
+        for held in self._stragglers.long_running(id):
+            if held.slow_function is not None and (running := state.assigned.by_token.get(held.token)):
+                self.slow_functions.setdefault(running.attempt.job, held.slow_function)
 
     def _update_capacity(self, state: MasterState, id: SessionId) -> None:
         """Update a worker's load, or stop scheduling on a worker that is draining, unhealthy or without slots."""
@@ -544,6 +552,8 @@ class Controller:
             self._failures.keep_only(state.active)
             self._stragglers.keep_only(state.active)
             self._locator.keep_only(state.active)
+        if len(self.slow_functions) > len(state.jobs):
+            self.slow_functions = {id: slow for id, slow in self.slow_functions.items() if id in state.jobs}
         if len(self._usage.used) > 4 * len(state.active) + 100:
             self._usage.keep_only(state.active)
 

@@ -20,7 +20,7 @@ from jobrunner.master.apply.access import paths_to_check
 from jobrunner.master.apply.handover import earlier_attempt
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import AssignedAttempt
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.protocol.worker import (
@@ -273,6 +273,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         needs_fresh_process=running.attempt.partition in stage.exhausted,
         suspects_gpu=bool(running.size.milli_gpus) and may_fail_once,
         is_pipelined=stage.is_pipelined or job.has_overlapping_model,
+        reports_pace=running.kind not in COMMIT_KINDS,
     )
 
 

@@ -5,6 +5,9 @@ known to be slow. The typical run time is the median of recent run times, and is
 half of a smaller stage) have finished. The first attempt to finish wins (see state/tasks.py). Commit tasks, such as the
 publication of many files, are eligible too, since any number of workers can run them concurrently.
 
+An attempt of an expensive function is a straggler only if it has stalled, or if its worker is known to be slow.
+Otherwise its records are just slow ones, and a duplicate would pay for the same calls, without a chance to win.
+
 Speculative attempts use only idle slots, and a job can start at most `speculative_max` of them. An elastic cluster
 is asked for such slots.
 
@@ -47,7 +50,8 @@ class StragglerFinder:
         self._slow_ms_min = slow_ms_min
         self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
         self._medians: dict[tuple[JobId, StageName], float] = {}  # Cached medians of `_run_ms`.
-        self._long_running: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
+        self._fastest_ms: dict[tuple[JobId, StageName], dict[SessionId, float]] = {}  # Each worker's best run time.
+        self._long_running: dict[SessionId, dict[Token, HeldAttempt]] = {}  # The candidates for stragglers.
         self._stragglers: dict[Token, float] = {}  # Each straggler's run time divided by the typical run time.
         # Original attempts that are racing a speculative one, by worker.
         self._racing: dict[SessionId, dict[Token, AssignedAttempt]] = {}
@@ -55,7 +59,9 @@ class StragglerFinder:
     def __bool__(self) -> bool:
         return bool(self._stragglers)
 
-    def record_run_time(self, job: JobId, stage: StageName, run_ms: float) -> None:
+    def record_run_time(self, job: JobId, stage: StageName, session: SessionId, run_ms: float) -> None:
+        fastest = self._fastest_ms.setdefault((job, stage), {})
+        fastest[session] = min(run_ms, fastest.get(session, run_ms))
         run_times = self._run_ms.get((job, stage))
         if run_times is None:
             run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
@@ -66,9 +72,12 @@ class StragglerFinder:
         """Record the run times in a heartbeat. The caller must then call `find_stragglers`."""
         for token in self._long_running.pop(session, ()):
             self._stragglers.pop(token, None)
-        long_running = {attempt.token: attempt.run_ms for attempt in held if attempt.run_ms >= self._slow_ms_min}
+        long_running = {attempt.token: attempt for attempt in held if attempt.run_ms >= self._slow_ms_min}
         if long_running:
             self._long_running[session] = long_running
+
+    def long_running(self, session: SessionId) -> Iterable[HeldAttempt]:
+        return self._long_running.get(session, {}).values()
 
     def find_stragglers(self, state: MasterState, session: SessionId, slowdown: float) -> None:
         """Identify a worker's stragglers. `slowdown` is its typical run time relative to other workers."""
@@ -80,13 +89,23 @@ class StragglerFinder:
     def _slow_attempts(
         self, state: MasterState, session: SessionId, slowdown: float
     ) -> Iterator[tuple[AssignedAttempt, float]]:
-        for token, run_ms in self._long_running.get(session, {}).items():
+        for token, held in self._long_running.get(session, {}).items():
             running = state.assigned.by_token.get(token)
             if running is None:
                 continue
-            factor = self._slowdown(state, running, run_ms * max(1.0, slowdown))
+            _, stage = state.records_of(running.attempt)
+            if stage.spec.is_expensive and not held.is_stalled and not self._is_on_slow_worker(running, slowdown):
+                continue
+            factor = self._slowdown(state, running, held.run_ms * max(1.0, slowdown))
             if factor >= SLOW_FACTOR:
                 yield running, factor
+
+    def _is_on_slow_worker(self, running: AssignedAttempt, slowdown: float) -> bool:
+        """A few tasks with slow records also raise a worker's `slowdown`, but not its best time in the stage."""
+        key = (running.attempt.job, running.attempt.stage)
+        fastest_ms = self._fastest_ms.get(key, {}).get(running.session)
+        has_been_fast = fastest_ms is not None and fastest_ms < SLOW_FACTOR * median(self._run_ms[key])
+        return slowdown >= SLOW_FACTOR and not has_been_fast
 
     def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: float) -> float:
         """Return an attempt's run time divided by the typical run time, or 0.0 if it cannot be a straggler."""
@@ -194,6 +213,7 @@ class StragglerFinder:
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
+        self._fastest_ms = {key: self._fastest_ms[key] for key in self._run_ms}
         self._medians.clear()
 
     def retain_workers(self, sessions: Container[SessionId]) -> None:

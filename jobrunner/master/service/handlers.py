@@ -56,6 +56,8 @@ _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
 # Batches per heartbeat interval in a large cluster: one every 50 ms for 2,000 workers.
 _HEARTBEAT_BATCHES = 80
 
+_SLOW_FUNCTION_POLL_S = 1.0
+
 
 class Master(StateAccess, Protocol):
     """The interface of the master process that request handlers use."""
@@ -381,7 +383,15 @@ class RequestDispatcher:
             workers = None
         state = self._master.state
         now_ms = time.time_ns() // 1_000_000
-        return self._status_for_client(views.job_status(state, state.job(job), workers=workers, now_ms=now_ms))
+        slow_function = self._slow_function(job)
+        status = views.job_status(state, state.job(job), workers=workers, now_ms=now_ms, slow_function=slow_function)
+        return self._status_for_client(status)
+
+    def _slow_function(self, job: JobId) -> worker_protocol.SlowFunction | None:
+        try:
+            return self._master.require_leader().slow_functions.get(job)
+        except NotLeader:
+            return None
 
     def _status_for_client(self, status: JobStatus) -> JobStatus:
         """Trim a status to fit in a frame, and add the wait reasons that are not in the replicated state."""
@@ -413,12 +423,20 @@ class RequestDispatcher:
             self._waiters.add(waiter)
             try:
                 async with asyncio.timeout(message.timeout_ms / 1000):
-                    await waiter.future
+                    await self._until_woken(waiter)
             except TimeoutError:
                 self._master.require_leader()
             finally:
                 self._waiters.discard(waiter)
         return self._status(message.job)
+
+    async def _until_woken(self, waiter: _Waiter) -> None:
+        """Also return once the job has a slow function, since the user may want to restart. No log entry says that."""
+        slow_function = self._slow_function(waiter.job)
+        while not waiter.future.done() and self._slow_function(waiter.job) == slow_function:
+            await asyncio.wait([waiter.future], timeout=_SLOW_FUNCTION_POLL_S)
+        if waiter.future.done():
+            waiter.future.result()
 
     def _should_wake(self, waiter: _Waiter) -> bool:
         job = self._master.state.jobs.get(waiter.job)

@@ -35,6 +35,7 @@ from jobrunner.protocol.locks import ForcedRelease, KeyChange, KeyValue
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import IsolationLevel, Place
+from jobrunner.protocol.worker import EarlierAttempt
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.encoding.integers import from_little_endian, little_endian_view
 from jobrunner.support.errors import CorruptData
@@ -78,7 +79,7 @@ class _StageImage(_Image, frozen=True):
     run_ms: int
     is_balanced: bool
     slices: list[Slice]
-    moving: dict[int, None]
+    moving: dict[int, EarlierAttempt | None]
     isolated: dict[int, IsolationLevel]
     largest_requests: dict[int, int]
     exhausted: dict[int, Token]

@@ -27,6 +27,7 @@ from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.stage_graph import check_graph
 from jobrunner.protocol.values import AttemptSize, EndCause, IsolationLevel, Place, TaskKind
+from jobrunner.protocol.worker import EarlierAttempt
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
@@ -204,7 +205,7 @@ class StageRecord(msgspec.Struct):
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
     # Tasks that were reopened only to copy their output from a draining worker. They need no input and no slot.
-    moving: dict[int, None] = msgspec.field(default_factory=dict)
+    moving: dict[int, EarlierAttempt | None] = msgspec.field(default_factory=dict)
     # For each task that has crashed, which functions its next attempt runs in child processes.
     isolated: dict[int, IsolationLevel] = msgspec.field(default_factory=dict)
     index: OutputIndex = msgspec.field(default_factory=OutputIndex)

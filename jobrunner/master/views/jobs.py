@@ -36,6 +36,7 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.protocol.tally import JobNotes
 from jobrunner.protocol.values import SHOWN_MAX, EndCause
+from jobrunner.protocol.worker import SlowFunction
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.ids import SessionId
 from jobrunner.support.system.clock import rfc3339
@@ -112,6 +113,7 @@ def job_status(
     in_list: bool = False,
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
     now_ms: int = 0,
+    slow_function: SlowFunction | None = None,
 ) -> JobStatus:
     """Return a job's status. `workers` (leader only) distinguishes running attempts from those importing modules.
 
@@ -143,7 +145,7 @@ def job_status(
         return replace(status, stages=brief_stages)
 
     status = replace(status, skew=_skew(job), excluded=excluded_workers(job))
-    return replace(status, advice=advise(status, timeline_of(state, job, now_ms)))
+    return replace(status, advice=advise(status, timeline_of(state, job, now_ms), slow_function))
 
 
 def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:

@@ -9,6 +9,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 RETRIES_MAX = 100
+_RESULTS_OF = " the results of "
 BAD_ROW_FIX = 'on_error="skip" or "keep" makes write_delta and write_iceberg leave such rows out'
 
 
@@ -19,6 +20,19 @@ class ErrorPolicy(msgspec.Struct, frozen=True):
     retries: int = 0
     name: str = ""
     timeout_s: float = 0.0  # 0 means no timeout.
+
+    @property
+    def is_default(self) -> bool:
+        return self.on_error == "fail" and not self.retries and not self.timeout_s
+
+    def for_results(self, step: str) -> "ErrorPolicy":
+        """Return the policy under which the function's results are counted at a step, such as "writing"."""
+        return msgspec.structs.replace(self, name=f"{step}{_RESULTS_OF}{self.name}")
+
+
+def function_counted_as(name: str) -> str:
+    """Return the name of the function whose calls or results are counted under this name."""
+    return name.rpartition(_RESULTS_OF)[2]
 
 
 def error_policy(on_error: BadRecordPolicy, retries: int, timeout: float | None = None) -> ErrorPolicy | None:

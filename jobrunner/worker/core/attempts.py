@@ -203,10 +203,11 @@ class AttemptTable:
         idle = [number for number, slot in slots if slot.owner == owner and not (slot.token or slot.is_dying)]
         return [self._kill(number, "unused") for number in idle]
 
-    def progress(self, token: Token) -> None:
+    def progress(self, token: Token, slow_function: worker_protocol.SlowFunction | None = None) -> None:
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.progress_at = self._now or 0.0
+            attempt.slow_function = attempt.slow_function or slow_function
 
     def receiving(self, token: Token, *, seconds: float) -> None:
         """Record time that an attempt has waited for the network. A speculative attempt would wait too."""

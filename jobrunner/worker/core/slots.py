@@ -7,13 +7,16 @@ from enum import StrEnum
 import msgspec
 
 from jobrunner.protocol.values import AttemptSize, EndCause
-from jobrunner.protocol.worker import Ended, HeldAttempt, Start
+from jobrunner.protocol.worker import Ended, HeldAttempt, SlowFunction, Start
 from jobrunner.support.ids import JobId, StageName, Token
 
 JobStage = tuple[JobId, StageName]
 
 # An attempt that is still waiting for the network says so more often than this.
 _RECEIVING_S = 1.0
+
+# A shorter silence may be one ordinary call of a service.
+_STALLED_S_MIN = 10.0
 
 
 class AttemptPhase(StrEnum):
@@ -39,6 +42,7 @@ class LocalAttempt(msgspec.Struct):
     received_at: float | None = None  # When it last did.
     report: Ended | None = None
     run_us: int = 0
+    slow_function: SlowFunction | None = None
 
     @property
     def stage(self) -> JobStage:
@@ -54,6 +58,7 @@ class LocalAttempt(msgspec.Struct):
         if self.phase is AttemptPhase.RUNNING and not self.is_waiting:
             run_ms = int(1000 * max(0, now - self.started_at - self.network_s))
         waits = self.is_waiting or (self.phase is AttemptPhase.READY and self.stage in waiting_stages)
+        is_stalled = run_ms > 0 and now - self.progress_at > max(_STALLED_S_MIN, run_ms / 1000 / 2)
         return HeldAttempt(
             self.start.token,
             running=self.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED),
@@ -61,6 +66,8 @@ class LocalAttempt(msgspec.Struct):
             run_ms=run_ms,
             is_receiving=self.received_at is not None and now - self.received_at < _RECEIVING_S,
             delay=self.delay if now < self.delayed_until else "",
+            is_stalled=is_stalled and self.start.reports_pace,
+            slow_function=self.slow_function if self.start.reports_pace else None,
         )
 
 

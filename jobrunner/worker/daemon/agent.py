@@ -641,7 +641,7 @@ class Agent:
         """Handle an attempt event from a slot. The core ignores tokens of dropped attempts."""
         self._totals.add(message)
         if isinstance(message, ipc.ProgressMade):
-            self._core.progress(message.token)
+            self._core.progress(message.token, message.slow_function)
             return
         if isinstance(message, ipc.StoreDelayed):
             self._core.delayed(message.token, STORE_DELAY + message.reason, seconds=message.seconds)

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from jobrunner.engine.resume.records import JOURNAL, encode_records, find_task
+from jobrunner.engine.resume.records import encode_records
 from jobrunner.engine.resume.retention import expire
 from jobrunner.engine.resume.stores import FILE, LINEAGE, ROUTE, DirectoryStore, scope_of
 from jobrunner.protocol.rpc.http import GRANT, open_to
@@ -38,11 +38,8 @@ def finished_work_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]
     def record(request: web.Request) -> web.StreamResponse:
         lineage = _lineage(request)
         token = int(_checked(request.query.get("attempt"), _NUMBER))
-        for name in store.names(lineage):
-            is_of_run = name.startswith(f"{request.query.get('run')}.") and name.endswith(JOURNAL)
-            if is_of_run and (task := find_task(store.read(f"{lineage}/{name}"), token)):
-                return web.Response(body=encode_records(task))
-        return web.Response(body=b"")
+        task = store.find_in_journals(lineage, request.query.get("run", ""), token)
+        return web.Response(body=encode_records(task) if task else b"")
 
     def file(request: web.Request) -> web.StreamResponse:
         name = f"{_lineage(request)}/{_checked(request.match_info['name'], FILE)}"

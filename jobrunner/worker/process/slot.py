@@ -32,6 +32,7 @@ from jobrunner.engine.resume.retention import room_on_filled_disk
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted, interrupt_for_memory
+from jobrunner.engine.runtime.slow_functions import slow_function
 from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shipping.variables import set_variables, stored_env
@@ -239,12 +240,9 @@ class SlotProcess:
         start = run.start
         self._plan = None
 
-        def progress() -> None:
-            self._agent.send(ipc.ProgressMade(start.token))
-
         if start.kind not in USER_KINDS:
             self._ticker = self._ticker or ProgressTicker()
-            with self._ticker.calling(progress):
+            with self._ticker.calling(partial(self._agent.send, ipc.ProgressMade(start.token))):
                 # The manifest lists the input files.
                 if start.kind is TaskKind.PUBLISH:
                     self._plan = load_whole_plan(run.plan)
@@ -284,6 +282,10 @@ class SlotProcess:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
             stage = msgspec.structs.replace(stage, plan=self._plan)
+
+        def progress() -> None:
+            slow = slow_function(stage.plan, stage.plan.stage(start.attempt.stage), stage.function)
+            self._agent.send(ipc.ProgressMade(start.token, slow))
 
         tracker = OutputTracker(
             wait=partial(self._wait_for_outputs, start.token),

@@ -211,7 +211,7 @@ def test_errors_of_neighbours_are_not_skipped(guarded: Any) -> None:
     for failing in (rows.map(check).map(guarded, on_error="skip"), rows.map(guarded, on_error="skip").map(check)):
         with pytest.raises(jr.TaskError, match="cannot take 3"):
             failing.count(**HERE)
-    with pytest.raises(jr.TaskError, match="map: "):
+    with pytest.raises(jr.TaskError, match=r"converting the results of .* 12 of 12"):
         rows.map(guarded, on_error="skip", schema=pa.schema({"n": "bool"})).collect(**HERE)
 
 

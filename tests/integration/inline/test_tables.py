@@ -22,7 +22,7 @@ import jobrunner as jr
 from jobrunner.dataset.operators.tables import joins
 from jobrunner.dataset.operators.tables.batches import row_bytes
 from jobrunner.engine.functions.context import Task
-from jobrunner.engine.runtime import user_code
+from jobrunner.engine.runtime import progress
 from jobrunner.testing import run_inline
 from tests.support.formats.arrow_columns import COLUMNS
 
@@ -534,7 +534,7 @@ def test_slow_function_reports_progress_for_each_record(
     """With `next_step`, every step counts as slow. The function notes the number of reports before each record."""
     reports = Mock()
     monkeypatch.setattr(Task, "progress", reports)
-    monkeypatch.setattr(user_code, "next_step", lambda size, seconds: 1)
+    monkeypatch.setattr(progress, "next_step", lambda size, seconds: 1)
 
     def reads(key: object, rows: Iterator[object]) -> list[dict[str, int]]:
         return [{"reports": reports.call_count} for _ in rows]

@@ -30,9 +30,8 @@ def rearranged(tmp_path_factory):
     """A release whose datasets are in another package, and whose operators, plans and formats have more options."""
     release = make_release(
         tmp_path_factory.mktemp("rearranged"),
-        ("dataset/operators/chain.py", r"    is_rescan: bool = False\n", r"\g<0>    is_new: bool = False\n"),
-        ("engine/planner/plan.py", r"    own_split: .*\n", r"\g<0>    is_new: bool = False\n"),
-        ("engine/planner/plan.py", r"class JobPlan\(CommitPlan, ", r"\g<0>omit_defaults=True, "),
+        ("dataset/operators/chain.py", r"    result_policy: .*\n", r"\g<0>    is_new: bool = False\n"),
+        ("engine/planner/plan.py", r"    given_mappers: .*\n", r"\g<0>    is_new: bool = False\n"),
     )
     (release / "jobrunner/dataset").rename(release / "jobrunner/queries")
     for module in release.rglob("*.py"):

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from jobrunner.commit.directory.committer import DirectoryCommitter
-from jobrunner.master.apply import access, lost_output, state_machine, transitions
+from jobrunner.master.apply import access, lost_output, state_machine, transitions, worker_blame
 from jobrunner.master.leader import reconciler
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases
@@ -29,7 +29,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import DELETED, AssignedAttempt, StageRecord, TaskEvent, TaskState
-from jobrunner.master.views import jobs as job_views
+from jobrunner.master.views import worker_status
 from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind, SubmitJob
 from jobrunner.protocol.stage_graph import StageGraph
@@ -429,7 +429,7 @@ def all_workers_reach_each_other(patch: Patch) -> None:
 
 def no_task_is_blamed_for_a_lost_worker(patch: Patch) -> None:
     """A task that kills its worker is retried indefinitely."""
-    patch.setattr(lost_output, "_count_loss", lambda state, session, attempts: None)
+    patch.setattr(lost_output, "count_loss", lambda state, session, attempts: None)
 
 
 def only_first_consumer_needs_output(patch: Patch) -> None:
@@ -518,12 +518,14 @@ def checkpointed_output_is_recomputed(patch: Patch) -> None:
 
 def mass_loss_blames_tasks(patch: Patch) -> None:
     """After two mass losses, each task gets a whole worker."""
-    patch.setattr(lost_output, "excuse_mass_loss", lambda state, interrupted, is_independent: None)
+    for module in (lost_output, worker_blame):
+        patch.setattr(module, "excuse_mass_loss", lambda state, interrupted, is_independent: None)
 
 
 def losses_of_suspects_are_independent(patch: Patch) -> None:
     """Tasks that kill their workers excuse each other again and again."""
-    patch.setattr(lost_output, "_has_suspect_task", lambda state, attempts: False)
+    for module in (lost_output, worker_blame):
+        patch.setattr(module, "has_suspect_task", lambda state, attempts: False)
 
 
 def stopped_worker_counts_as_crashed(patch: Patch) -> None:
@@ -539,7 +541,7 @@ def stopped_worker_counts_as_crashed(patch: Patch) -> None:
 
 def drain_ignores_map_output(patch: Patch) -> None:
     """A worker leaves as soon as it is idle, and its output is recomputed."""
-    patch.setattr(job_views, "outputs_needed", lambda state, session: 0)
+    patch.setattr(worker_status, "outputs_needed", lambda state, session: 0)
 
 
 def copy_of_locations_ignores_changes(patch: Patch) -> None:

@@ -106,7 +106,7 @@ class FakeCluster:
         if reduces:
             stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, edges=shuffle_from(MAP)))
         stages = [replace(stage, resources=resources) for stage in stages]
-        stages[0] = replace(stages[0], resources=map_resources or resources)
+        stages[0] = replace(stages[0], resources=map_resources or resources, is_expensive=bool(more.get("expensive")))
         plan, code = blob_hash(b"plan" + job.encode()), blob_hash(b"code")
         submit = SubmitJob(job, "wc", output, plan, code, stages, more.get("failures_max", 4), 1, resources=resources,
                            lock_service=lock_service)  # fmt: skip
@@ -230,20 +230,21 @@ def finish_maps(cluster: FakeCluster) -> None:
     cluster.tick()
 
 
-def heartbeat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:
+def heartbeat(cluster: FakeCluster, session: SessionId, run_ms: int, *, is_stalled: bool = False) -> None:
     """Send a heartbeat reporting that all of a worker's attempts have run for `run_ms`."""
-    held = [HeldAttempt(start.token, True, run_ms=run_ms) for start in cluster.held[session].values()]
+    starts = cluster.held[session].values()
+    held = [HeldAttempt(start.token, True, run_ms=run_ms, is_stalled=is_stalled) for start in starts]
     cluster.leader.on_heartbeat(
         WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), cluster.now
     )
 
 
-def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int) -> None:
+def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int, *, is_stalled: bool = False) -> None:
     """Keep the slow worker running for `run_ms` while the others are idle."""
     for _ in range(3):
         for session in cluster.held:
             if session in cluster.state.sessions.live:
-                heartbeat(cluster, session, run_ms if session == slow else 0)
+                heartbeat(cluster, session, run_ms if session == slow else 0, is_stalled=is_stalled)
         cluster.tick(beats=False)
 
 

@@ -96,6 +96,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
 class ArrowSink(ColumnarSink):
     format: Arrow
+    is_lossless = True
 
     def batch_reader(self) -> ReadBatches:
         return _read_part

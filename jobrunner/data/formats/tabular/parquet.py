@@ -129,6 +129,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
 
 class ParquetSink(ColumnarSink):
     format: Parquet
+    is_lossless = True
 
     def file_bytes_max(self) -> int | None:
         return self.format.max_file_bytes

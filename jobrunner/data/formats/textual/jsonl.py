@@ -27,7 +27,6 @@ from jobrunner.data.formats.lazy_imports import (
     arrow_types,
     column_texts,
     conversion,
-    inference,
     json_columns,
     np,
     pa,
@@ -654,9 +653,8 @@ class JsonWriter(TypeRecordingWriter):
 def _encode_line(value: object, shown: object) -> bytes:
     """Encode a value as a line. Raises BadOutput, with a message that quotes `shown`."""
     try:
-        return _encode(value).encode() + b"\n"
-    except UnicodeEncodeError as error:
-        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {inference.UNDECODABLE_TEXT}") from error
+        # UTF-8 cannot hold a lone surrogate, such as half of an emoji. Its escape in JSON is that of Python.
+        return _encode(value).encode(errors="backslashreplace") + b"\n"
     except (TypeError, ValueError, RecursionError) as error:
         reason = str(error)
         if "Out of range float" in reason:

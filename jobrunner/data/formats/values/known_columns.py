@@ -47,14 +47,14 @@ class KnownColumns:
         if can_grow:
             self._fix = _MAP_FIX
         self.type = pa.struct(list(schema))
-        self._can_grow = can_grow
+        self.can_grow = can_grow
         self._checked = checked
         unchecked = [field for field in schema if checked is not None and field.name not in checked]
         self._blank_is_null = {field.name for field in unchecked if family(field.type) is not Family.TEXT}
 
     def all_optional(self) -> "KnownColumns":
         schema = pa.schema([field.with_nullable(True) for field in self.type])
-        return KnownColumns(schema, self._can_grow, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
+        return KnownColumns(schema, self.can_grow, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
 
     def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         """Convert a non-empty list of rows, which have been copied from the user's objects to plain dicts."""
@@ -65,7 +65,7 @@ class KnownColumns:
 
     def _convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         target = self.type
-        if self._can_grow:
+        if self.can_grow:
             target = extend_type(target, _new_fields(rows, target, ""))
         return row_values.column_of(rows, target)
 
@@ -81,7 +81,7 @@ class KnownColumns:
             columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blank_names}
             rows = struct_of(columns, len(rows))
         target = self.type
-        if self._can_grow:
+        if self.can_grow:
             target = extend_type(target, rows.type)
         return self._convert_or_explain(lambda chunk: conform(chunk, target), rows)
 

@@ -13,16 +13,17 @@ After a shuffle, every task may have a few rows for every partition. Instead of 
 them (`RowBuffer.regrouped`), and another task collects and writes all rows of a partition.
 
 The initial schema is that of the parts that other tasks have completed. Once all parts are complete, the masters
-rerun the tasks whose schema is narrower than the job's (`jobrunner.master.apply.output_schemas`).
+have those converted whose schema is narrower than the job's (`jobrunner.master.apply.output_schemas`).
 """
 
+import copy
 import json
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice, pairwise
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -140,6 +141,17 @@ def _check_fields(names: Iterable[str], partition_by: Sequence[str], *, is_empty
         raise BadOutput(f"the rows have no fields{besides}")
 
 
+class RowScreen(Protocol):
+    """Sets aside the rows that cannot be written. See `engine/runtime/bad_results.py`."""
+
+    def each(self, convert: Callable[[Any], Any], results: Iterable[object]) -> Iterator[Any]: ...
+    def traced(self, results: Iterator[Any]) -> Iterator[Any]: ...
+    def start_batch(self) -> None: ...
+    def good_ranges(
+        self, count: int, check: Callable[[slice], object], result_at: Callable[[int], object]
+    ) -> list[slice]: ...
+
+
 class RowBuffer:
     """The rows of one output. Add all of them, then iterate over `parts`. Methods raise BadOutput and OSError.
 
@@ -159,6 +171,7 @@ class RowBuffer:
     ) -> None:
         self.records = 0
         self.copies: list[dict[str, Any]] | None = None  # If set, collects a copy of every row.
+        self.screen: RowScreen | None = None  # Without one, a row that cannot be written raises BadOutput.
         self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to copy at once, given the size of the previous ones.
         self._format = format
         self._sink = part_sink(format)
@@ -188,7 +201,10 @@ class RowBuffer:
         if planned and self._text_encoder is not None:
             self._declare_text_columns(self._text_encoder, row_values.decode_arrow_schema(planned))
 
-        self._can_stream = (bool(planned) or self._declared_schema is not None) and not self._directory_names
+        is_fixed = bool(planned) or self._declared_schema is not None
+        # Whether the rows of another task may make the schema of these parts too narrow.
+        self.may_widen = not is_fixed and (self._known_columns is None or self._known_columns.can_grow)
+        self._can_stream = is_fixed and not self._directory_names
         self._streamed_tables: Iterable[pa.Table | pa.RecordBatch] | None = None  # `parts` consumes them.
 
         self._last_type = None if self._partition_by else self._declared_type  # `_types` already covers it.
@@ -208,34 +224,62 @@ class RowBuffer:
 
     def add_all(self, rows: Iterable[object]) -> None:
         """Add rows as user code yields them."""
-        source = iter(rows)
+        captured = map(row_values.capture_row, rows)  # Each is copied before the next, as user code may reuse it.
+        source = self.screen.traced(self.screen.each(row_values.capture_row, rows)) if self.screen else captured
         while True:
             with as_bad_output():
-                chunk = row_values.capture_rows(islice(source, self._chunk_rows))
+                chunk = list(islice(source, self._chunk_rows))
             if not chunk:
                 return
             self.add_rows(chunk)
+            if self.screen:
+                self.screen.start_batch()
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add a non-empty list of rows, which `capture_rows` has copied from the user's objects."""
         # The format may convert values in place.
         self._sink.adapt_rows(rows)
-        self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         with as_bad_output():
-            if self._text_encoder is None:
-                column = self._column_of(rows)
-                row_values.check_text(column)
-            else:
-                columns = self._text_encoder.encode(rows, self._partition_by)
-                for name in self._partition_by:
-                    columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
-                    row_values.check_text(columns[name], name)
-                column = struct_of(columns, len(rows))
+            encoder = copy.copy(self._text_encoder) if self.screen else None
+            try:
+                column = self._encode(rows, self._text_encoder)
+            except (BadOutput, ColumnTypeError):
+                if self.screen is None:
+                    raise
+                # The types of the bad rows must not reach the manifest.
+                self._text_encoder = encoder
+                if not (rows := self._writable(rows, self.screen)):
+                    return
+                column = self._encode(rows, self._text_encoder)
             size = self._widen_and_store(column)
+        self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         if self.copies is not None:
             self.copies += rows
         fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
         self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
+
+    def _encode(self, rows: list[dict[str, Any]], text_encoder: RowTextEncoder | None) -> pa.StructArray:
+        if text_encoder is None:
+            column = self._column_of(rows)
+            row_values.check_text(column)
+            return column
+        columns = text_encoder.encode(rows, self._partition_by)
+        for name in self._partition_by:
+            columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
+            row_values.check_text(columns[name], name)
+        return struct_of(columns, len(rows))
+
+    def _writable(self, rows: list[dict[str, Any]], screen: RowScreen) -> list[dict[str, Any]]:
+        def check(part: slice) -> None:
+            try:
+                self._encode(rows[part], self._sink.row_text_encoder())
+            except ColumnTypeError:
+                if self._known_columns is None:
+                    raise
+                # A row that only differs from the table's columns is a matter for the table's own `on_error`.
+                row_values.check_text(row_values.column_of(rows[part], None))
+
+        return [row for part in screen.good_ranges(len(rows), check, rows.__getitem__) for row in rows[part]]
 
     def _column_of(self, rows: list[dict[str, Any]]) -> pa.StructArray:
         if self._known_columns is None:
@@ -248,7 +292,8 @@ class RowBuffer:
         with as_bad_output():
             for column in row_values.capture_table(table):
                 if self._text_encoder is None:
-                    self._add_column(column)
+                    for part in self._writable_parts(column):
+                        self._add_column(part)
                 elif not len(column) and self._sink.shares_schema:
                     # Even an empty part must have all columns.
                     self._add_text_fields(table.schema.names)
@@ -277,6 +322,17 @@ class RowBuffer:
             self._widen_and_store(struct_of(columns, len(batch)))
             if self.copies is not None:
                 self.copies += rows_of(batch)
+
+    def _writable_parts(self, column: pa.StructArray) -> list[pa.StructArray]:
+        def check(part: slice) -> None:
+            row_values.check_text(column[part])
+            if self._declared_type is not None and self._known_columns is None:
+                conform(column[part], self._declared_type)
+
+        if self.screen is None or not len(column):
+            return [column]
+        ranges = self.screen.good_ranges(len(column), check, lambda row: python_values(column[row : row + 1])[0])
+        return [column[part] for part in ranges]
 
     def _add_column(self, column: pa.StructArray) -> None:
         row_values.check_text(column)

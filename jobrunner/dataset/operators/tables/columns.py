@@ -8,13 +8,14 @@ A new batch is yielded through `derived`, which lets error reports trace its row
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import TypeVar
+from typing import ClassVar, TypeVar
 
 import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NoPythonValue, array_of, batch_of, binary_column, pieces, python_values
-from jobrunner.data.columns.conversion import conform, conform_batch
+from jobrunner.data.columns.conversion import conform_batch
+from jobrunner.data.columns.object_reuse import CopiedRecords
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
     ColumnTypeError,
@@ -23,10 +24,11 @@ from jobrunner.data.columns.types import (
     is_ordered_categorical,
     value_type,
 )
-from jobrunner.data.formats.values.batches import batch_of_copies
+from jobrunner.data.formats.values.batches import batch_of_copies, batch_of_rows
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
+from jobrunner.dataset.expressions.frames import conformed_result
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.operators.chain import (
     OnBatches,
@@ -59,7 +61,9 @@ from jobrunner.dataset.operators.tables.keys import comparable, encoded_keys, is
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, Key, Projection, struct_fields
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_key
+from jobrunner.engine.runtime.bad_results import ResultScreen
 from jobrunner.support.errors import NonRetryableError
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 T = TypeVar("T")
 
@@ -414,17 +418,46 @@ class ToBatches(Operator, frozen=True):
     method: str
     unused: tuple[str, ...] = ()  # The fields that the batches leave out.
     starts_small: bool = False  # Start with small batches, because a later limit may need only a few rows.
+    policy: ErrorPolicy | None = None  # That of the function whose results the rows are.
 
     gives = "batches"  # The form of its output items.
+    added_fields: ClassVar = ("policy",)  # See engine/resume/submitter/first_format.py.
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
+        screen = ResultScreen(self.policy, "converting") if self.policy else None
+        for batch in self._screened(items, screen) if screen and screen.skips else self._converted(items):
+            if screen:
+                screen.counts.records += len(batch)
+            yield batch
+
+    def _copies(self, items: Iterator[object], used: set[str]) -> Iterator[CopiedRecords]:
+        return copied_lists(items, first_size=1 if self.starts_small else BATCH_RECORDS, used=used)
+
+    def _converted(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         unused = set(self.unused)
-        first_size = 1 if self.starts_small else BATCH_RECORDS
-        for copies in copied_lists(items, first_size=first_size, used=set(self.schema.names) - unused):
+        for copies in self._copies(items, used=set(self.schema.names) - unused):
             try:
                 yield batch_of_copies(copies, self.schema, unused=unused)
             except ColumnTypeError as error:
-                raise blame(NonRetryableError(f"{self.method}: {error}"), copies.records()[error.row]) from None
+                source = f" (a result of {self.policy.name}, which on_error= can set aside)" if self.policy else ""
+                raise blame(NonRetryableError(f"{self.method}: {error}{source}"), copies.records()[error.row]) from None
+
+    def _screened(self, items: Iterator[object], screen: ResultScreen) -> Iterator[pa.RecordBatch]:
+        """Leave out the rows that do not fit. Unused fields count too, or later steps would decide which rows exist."""
+        for copies in self._copies(screen.traced(items), used=set(self.schema.names)):
+            try:
+                batch = batch_of_copies(copies, self.schema)
+            except ColumnTypeError:
+                batch = self._fitting(copies.records(), screen)
+            screen.start_batch()
+            if len(batch):
+                yield batch.drop_columns(list(self.unused))
+
+    def _fitting(self, records: list[object], screen: ResultScreen) -> pa.RecordBatch:
+        ranges = screen.good_ranges(
+            len(records), lambda rows: batch_of_rows(records[rows], self.schema), records.__getitem__
+        )
+        return batch_of_rows([record for rows in ranges for record in records[rows]], self.schema)
 
 
 class ConformBatches(OnBatches, frozen=True):
@@ -434,10 +467,4 @@ class ConformBatches(OnBatches, frozen=True):
     method: str
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        row_type = pa.struct(list(self.schema))
-        for batch in filter(len, items):
-            try:
-                rows = conform(batch.to_struct_array(), row_type)
-            except ColumnTypeError as error:
-                raise NonRetryableError(f"{self.method}: {error}") from None
-            yield pa.RecordBatch.from_struct_array(rows)
+        return (conformed_result(batch, self.schema, self.method) for batch in filter(len, items))

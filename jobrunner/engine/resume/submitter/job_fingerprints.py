@@ -15,6 +15,7 @@ from msgspec.structs import asdict, replace
 
 from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.engine.functions.pickling import memo_class_count
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
@@ -47,12 +48,15 @@ _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
     "outputs", "output_settings", "attempt", "storage", "large_blobs", "resume", "merge_files",
     "has_requirements", "has_timeouts", "library_key", "code_bytes",
-    "listing", "own_split", "executes_locally",
+    "listing", "own_split", "executes_locally", "given_mappers",
 }  # fmt: skip
 _STAGE_IGNORED = {
     "resources", "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
     "first_part", "balancing", "regroup_writers", "is_expensive",
 }  # fmt: skip
+# Format 2 also ignores these. The stages that `reducers` affects differ in other fields, and so do those with named
+# outputs. The only other side partition is that of `on_error="keep"`, which is empty unless a call has failed.
+_IGNORED_SINCE_FORMAT_2 = {"given_reducers", "side_partitions"}
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",
     "on_error", "retries", "timeout_s", "max_error_rate", "consecutive_failures_max",
@@ -122,21 +126,30 @@ class JobCodeFingerprints:
         resume = replace(
             resume,
             fingerprints=self._fingerprints(plan, resume.run),
+            policies=self._policies(),
             classes=classes,
             class_order=tuple(numbers.get(name, -1) for name in classes),
             memo_class_count=memo_size,
         )
         return replace(plan, resume=resume)
 
+    def _policies(self) -> dict[str, str]:
+        # In format 1, they are part of the code.
+        stages = self.job.stages if self._is_portable else ()
+        return {policy.name: digest(policy) for stage in stages for policy in traits_of(stage.function).policies}
+
     def _fingerprints(self, plan: JobPlan, run: str) -> tuple[Fingerprint, ...]:
         """Return a fingerprint for each stage and input. Code that cannot be compared matches only within this run."""
         hasher = _SettingsHasher(self._is_portable)
         shared = self._shared_parts(plan, hasher)
         codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
+        before_stored = _stages_up_to_stored_results(self.job)
         fingerprints: list[Fingerprint] = []
         for (name, source), code in codes.items():
             stage = plan.stage(StageName(name))
             settings = shared | _settings_parts(plan, stage, source, hasher)
+            if plan.merge_files and name not in before_stored:
+                settings |= _table_parts(plan, stage, hasher)
             invariant_code = self._invariants.get((name, source))
             # The only user code of a side stage is its output formats.
             if stage.is_side:
@@ -203,6 +216,7 @@ class _SettingsHasher(msgspec.Struct, frozen=True):
 
     def fields(self, struct: msgspec.Struct, *, ignored: Set[str]) -> dict[str, object]:
         fields = changed_fields(struct) if self.is_portable else asdict(struct)
+        ignored = ignored | _IGNORED_SINCE_FORMAT_2 if self.is_portable else ignored
         return {name: value for name, value in fields.items() if name not in ignored}
 
     def options(self, format: PlannedFormat) -> dict[str, Any]:
@@ -216,6 +230,24 @@ class _SettingsHasher(msgspec.Struct, frozen=True):
         # A plan that was stored has only the description of the format.
         compared = {"type", *changed_fields(load_format(format))}
         return {name: value for name, value in options.items() if name in compared}
+
+
+def _stages_up_to_stored_results(job: JobGraph) -> set[str]:
+    """Return the stages that end with an expensive function, and their ancestors. The output affects none of them."""
+    names = set[str]()
+    for stage in reversed(job.stages):
+        if stage.name in names or traits_of(stage.function).stores_results:
+            names.update((stage.name, *stage.parents, *stage.broadcasts))
+    return names
+
+
+def _table_parts(plan: JobPlan, stage: StagePlan, hasher: _SettingsHasher) -> dict[str, str]:
+    """Describe the table of a merge. Any stage may convert the new rows, and only reduce stages read the table."""
+    target = load_format(plan.output.format).target
+    parts = {"the schema of the table": hasher.digest(replace(target, merged_version=None))}
+    if stage.kind is TaskKind.REDUCE:
+        parts["the table"] = hasher.digest(plan.merge_files)
+    return parts
 
 
 def _settings_parts(plan: JobPlan, stage: StagePlan, source: int, hasher: _SettingsHasher) -> dict[str, str]:
@@ -235,13 +267,6 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int, hasher: _Setti
         if not hasher.is_portable and input_plan.errors == "strict":
             options["errors"] = "surrogateescape"  # The default of release 0.1.0.
         parts |= {f"input.{name}": hasher.digest(value) for name, value in options.items()}
-
-    # Any stage may convert the new rows, and only reduce stages read the table.
-    if plan.merge_files:
-        target = load_format(plan.output.format).target
-        parts["the schema of the table"] = hasher.digest(replace(target, merged_version=None))
-        if stage.kind is TaskKind.REDUCE:
-            parts["the table"] = hasher.digest(plan.merge_files)
 
     outputs = plan.outputs or {MAIN_OUTPUT: plan.output}
     for name, output in outputs.items():

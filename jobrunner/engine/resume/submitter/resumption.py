@@ -2,7 +2,7 @@
 
     stores ─► the last lineage of this user and output ─► its task counts, key ranges and splits ─► plan ─► match
 
-A *lineage* is a run and the runs that resume it. Its name starts with its *scope*, a hash of the user and the output.
+A *lineage* is a run and the runs that could resume it. Its name starts with its *scope*, a hash of user and output.
 A run always records its fingerprints, so that it can be resumed without an option having been set in advance.
 """
 
@@ -43,6 +43,7 @@ from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprin
 from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import TaskKind
+from jobrunner.support.error_text import counted
 from jobrunner.support.errors import CorruptData, LogTooNew, SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection
@@ -66,6 +67,10 @@ class ClusterStores(msgspec.Struct, frozen=True):
     advice: str = ""  # What to tell a user whose finished work is not there.
 
 
+# Takes a user, an output and whether the run resumes. None means that there is no need to look.
+FindStores = Callable[[str, str, bool], ClusterStores | None]
+
+
 def scope_for(user: str, output: str, job_name: str) -> str:
     """Return the prefix of a run's lineages. A temporary output has a new path each time, so the job's name is used."""
     local_prefix = os.path.join(os.path.realpath(tempfile.gettempdir()), RESULT_PREFIX)
@@ -84,7 +89,14 @@ def check_checkpoint(url: str, output: str) -> str:
     return checkpoint
 
 
-def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: str = "") -> "History | None":
+def find_history(
+    scope: str,
+    cluster: ClusterStores,
+    checkpoint: str = "",
+    key: str = "",
+    *,
+    warn: Callable[..., None] = logger.warning,
+) -> "History | None":
     """Return the last lineage with the prefix `scope` that has a finished task, or None.
 
     An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData, and
@@ -103,7 +115,7 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
         except OSError as error:
             if store is shared_store:
                 raise SpecError(f"checkpoint: cannot read {store}: {error.strerror or error}") from error
-            logger.warning("resume: skipping the finished work of %s: %s", store, error.strerror or error)
+            warn("resume: skipping the finished work of %s: %s", store, error.strerror or error)
         except LogTooNew as error:
             afresh = f"run without {option('resume', True)} to start afresh"
             raise LogTooNew(f"resume: {error.message}, or {afresh}; the work in {store} is kept") from None
@@ -136,7 +148,7 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
             raise CorruptData(f"checkpoint: the records in {shared_store}/{lineage} are unreadable; {fix}")
 
         if history.damaged:
-            logger.warning("resume: ignoring %d damaged records", history.damaged)
+            warn("resume: ignoring %d damaged records", history.damaged)
         if any(history.known_tasks()):
             history.runs = {id: replace(run, inputs=_checked_inputs(run)) for id, run in history.runs.items()}
             return history
@@ -180,12 +192,19 @@ class Resumption:
     """Plans how one submission stores and reuses finished work. Call the methods in their order of definition."""
 
     def __init__(
-        self, scope: str, settings: ResumeSection, checkpoint: str, cluster: ClusterStores | None, *, ignores_code: bool
+        self,
+        scope: str,
+        settings: ResumeSection,
+        checkpoint: str,
+        cluster: ClusterStores | None,
+        *,
+        is_resuming: bool,
+        ignores_code: bool,
     ) -> None:
-        """Look for earlier work unless `cluster` is None. Raises the errors of `find_history`."""
+        """Look for earlier work unless `cluster` is None. If the run resumes, raises the errors of `find_history`."""
         self._settings = settings
         self._checkpoint = checkpoint
-        self._is_resuming = cluster is not None
+        self._is_resuming = is_resuming
         self._advice = cluster.advice if cluster is not None and not checkpoint else ""
         self._ignores_code = ignores_code
 
@@ -193,8 +212,13 @@ class Resumption:
         if checkpoint:
             self._key = checkpoint_key(checkpoint, scope, settings)
         self._history = None
-        if cluster is not None:
+        self._unused_history = None
+        if cluster is not None and is_resuming:
             self._history = find_history(scope, cluster, checkpoint, self._key)
+        elif cluster is not None:
+            # Starting afresh is the remedy for each of these errors.
+            with contextlib.suppress(SpecError, CorruptData, LogTooNew):
+                self._unused_history = find_history(scope, cluster, checkpoint, self._key, warn=logger.debug)
 
         self._run = new_id()
         if self._history is None:
@@ -252,7 +276,8 @@ class Resumption:
                 slots=self._slots,
                 reducers=self._reducers,
             )
-            plan = self._code.added_to(plan, resume, self._history)
+            joined = self._unused_history and self._joined_plan(plan, resume, self._code, self._unused_history)
+            plan = joined or self._code.added_to(plan, resume, self._history)
 
         if self._history is not None and self._code is not None:
             plan = self._resumed_plan(plan, self._code, self._history)
@@ -268,6 +293,28 @@ class Resumption:
             self._begin_checkpoint(plan)
         return plan
 
+    def _joined_plan(
+        self, plan: JobPlan, resume: ResumePlan, code: "JobCodeFingerprints", history: "History"
+    ) -> JobPlan | None:
+        """If a run without `resume` could have reused tasks, say so, and return its plan as a run of their lineage.
+
+        A later `resume` continues only the last lineage. With a new one, that work would be out of reach.
+        """
+        joined = code.added_to(plan, replace(resume, lineage=history.lineage), history)
+        _, matches = self._matched_plan(joined, code, history)
+        tasks = sum(len(outcome.reusable) for outcome in matches.values())
+        if not tasks:
+            return None
+        logger.warning(
+            "starting afresh, although %s could reuse %s of job %s; a later resume still can, unless "
+            "`jobrunner gc --delete` discards that work",
+            option("resume", True),
+            counted(tasks, "finished task"),
+            history.latest.job,
+        )
+        self._lineage = history.lineage
+        return joined
+
     def _resumed_plan(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
@@ -276,6 +323,15 @@ class Resumption:
         if self._ignores_code and -1 in plan.resume.class_order:
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
             raise SpecError(f"ignore_code_changes: saved rows may use a class that the job no longer has: {missing}")
+        plan, matches = self._matched_plan(plan, code, history)
+        _refuse_second_append(plan, matches, history)
+        for line in _describe(plan, matches, history, code.job.operations):
+            logger.warning("resume: %s", line)
+        return plan
+
+    def _matched_plan(
+        self, plan: JobPlan, code: "JobCodeFingerprints", history: "History"
+    ) -> "tuple[JobPlan, dict[str, StageMatch]]":
         if not code.fingerprinter.may_be_seeded():
             # The user's program sets no random seed of its own.
             plan = replace(plan, seeds=history.latest.seeds)
@@ -285,11 +341,7 @@ class Resumption:
         # Each stage would keep the splits of its own finished tasks, so shared splits would no longer be equal.
         if not needs_whole_files and not code.job.split_owners():
             plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
-        plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
-        _refuse_second_append(plan, matches, history)
-        for line in _describe(plan, matches, history, code.job.operations):
-            logger.warning("resume: %s", line)
-        return plan
+        return with_reusable(plan, history, ignores_code=self._ignores_code)
 
     def _begin_checkpoint(self, plan: JobPlan) -> None:
         store = checkpoint_store(self._checkpoint, self._key)

@@ -52,6 +52,7 @@ from jobrunner.support.bytecode import (
     passed_globals,
 )
 from jobrunner.support.encoding.defaults import changed_fields
+from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spec.params import Params
 
 # Larger values are not hashed again for each stage.
@@ -266,6 +267,16 @@ def _numba_definition(compiled: Any) -> dict[str, object]:
     # The pickles of Numba's types contain serial numbers.
     state["locals"] = repr(state.get("locals"))
     return state
+
+
+def _compared_fields(struct: msgspec.Struct) -> dict[str, object]:
+    """Return the fields of one of our structs that affect every task.
+
+    An error policy affects only the tasks in which a call has failed, and `records.run_of` covers those. A policy also
+    makes earlier stages send the places of their records, which only messages need.
+    """
+    fields = sorted(changed_fields(struct).items())
+    return {name: value for name, value in fields if not isinstance(value, ErrorPolicy) and name != "keeps_places"}
 
 
 def _is_logger_class(value: object) -> bool:
@@ -510,7 +521,10 @@ class _StageGlobals(CapturedGlobals):
     def _reduce(self, value: Any) -> list[Any]:
         is_pickled_by_field = isinstance(value, msgspec.Struct) and type(value).__reduce__ is msgspec.Struct.__reduce__
         if is_pickled_by_field and self._is_ours(type(value)):
-            return [type(value), dict(sorted(changed_fields(value).items()))]
+            return [type(value), _compared_fields(value)]
+        if is_pickled_by_field and _package_of(value) == "jobrunner":
+            constructor, arguments, *rest = super()._reduce(value)
+            return [constructor, first_format.first_fields(value) if constructor is type(value) else arguments, *rest]
 
         # Workers must not compare it like this, because their import may have compiled it with other globals.
         if _package_of(type(value)) == "numba" and hasattr(value, "_reduce_states"):

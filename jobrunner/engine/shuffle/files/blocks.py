@@ -201,9 +201,10 @@ def _blocks_end(index: BlockIndex) -> int:
     return len(_MAGIC) + sum(index.lengths)
 
 
-def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
+def adopt_block(copy: Path, path: Path, report: MapResult, *, partitions: int = 0) -> int:
     """Verify a copy of another attempt's block file, and move it to `path` as the output that `report` describes.
 
+    If it has fewer than `partitions`, it gets empty ones: a resumed run with `on_error="keep"` has one more.
     Return its new size in bytes. Raises CorruptData if the copy is damaged or does not match `report`.
     """
     with BlockReader(copy) as reader:
@@ -219,6 +220,10 @@ def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
     description = msgspec.structs.replace(
         description, attempt=report.attempt, token=report.token, counters=report.counters, notes=report.notes
     )
+    for _ in range(len(index.lengths), partitions):
+        index.offsets.append(_blocks_end(index))
+        index.lengths.append(0)
+        index.checksums.append(0)
     with open(copy, "r+b") as file:
         file.seek(_blocks_end(index))
         file.write(_encode_tail(index, description))

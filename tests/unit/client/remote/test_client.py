@@ -82,8 +82,8 @@ def test_tiny_job_is_submitted_in_one_request(masters: FakeMasters, text: Path, 
     """Each request costs a round trip, and each separate blob a round of replication."""
     with client_over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
-    # The fake forwards the job to itself.
-    call, job = masters.received
+    # The first request asks whether a failed job has left work to resume. The fake forwards the job to itself.
+    _, call, job = masters.received
     assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
 
 

@@ -154,7 +154,7 @@ def test_the_schema_of_the_format_wins(tmp_path: Path) -> None:
 
 def test_undecodable_text_is_not_written_to_a_table(tmp_path: Path) -> None:
     batch = pa.record_batch({"text": text_column(["\udcff"])})
-    with pytest.raises(TaskError, match="field 'text': it contains undecodable"):
+    with pytest.raises(TaskError, match="field 'text': it contains a lone surrogate"):
         write_batches(tmp_path, [[batch]], batch.schema, "parquet")
 
 

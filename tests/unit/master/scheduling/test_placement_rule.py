@@ -108,7 +108,7 @@ def test_retry_prefers_another_machine_to_another_worker(resources: ResourceRequ
 def test_straggler_gets_a_second_attempt(resources: ResourceRequest, slots: int) -> None:
     cluster, (slow, fast) = start(resources, slots, maps=2)
     end_task_on(cluster, fast, fails=False)
-    cluster.leader._stragglers.record_run_time(JOB, MAP, 1_000)
+    cluster.leader._stragglers.record_run_time(JOB, MAP, 0, 1_000)
     run_slowly(cluster, slow, 5_000)
     assert tasks_on(cluster, fast) == tasks_on(cluster, slow) == [0]
 

@@ -84,6 +84,21 @@ def test_task_that_runs_beside_reused_ones_is_not_a_straggler(cluster: FakeClust
     assert len(attempts(cluster)) == 1
 
 
+def test_expensive_attempt_is_duplicated_only_once_it_has_stalled(cluster: FakeCluster) -> None:  # noqa: F811
+    """While it finishes calls, its records are just slow ones, and a duplicate would pay for them again."""
+    slow, _ = (cluster.register(number, slots=1) for number in range(2))
+    cluster.submit(maps=12, reduces=2, expensive=True)
+    cluster.run_stage("setup")
+    report(cluster, slow, attempts(cluster)[slow], 2_000)
+    cluster.tick()
+    finish_all_but(cluster, slow)
+    run_slowly(cluster, slow, 60_000)
+    assert list(attempts(cluster)) == [slow]
+
+    run_slowly(cluster, slow, 61_000, is_stalled=True)
+    assert len(attempts(cluster)) == 2
+
+
 def test_straggler_gets_one_speculative_attempt_on_idle_worker(race: tuple[FakeCluster, SessionId]) -> None:
     """One slow machine could otherwise delay the job indefinitely."""
     masters, slow = race
@@ -256,7 +271,7 @@ def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPa
     finder = speculation.StragglerFinder()
     for session, start in masters.running("map")[:2]:
         masters.finish(session, start)
-        finder.record_run_time(JOB, MAP, 5_000)
+        finder.record_run_time(JOB, MAP, 0, 5_000)
     medians = []
     monkeypatch.setattr(speculation, "median", lambda times: medians.append(list(times)) or max(times))
     for run_ms in (6_000, 7_000, 11_000):
@@ -265,7 +280,7 @@ def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPa
             finder.on_heartbeat(session, [HeldAttempt(token, True, run_ms=run_ms) for token in masters.held[session]])
             finder.find_stragglers(masters.state, session, 1.0)
     assert finder and len(medians) == 1
-    finder.record_run_time(JOB, MAP, 20_000)
+    finder.record_run_time(JOB, MAP, 0, 20_000)
     for session in sessions:
         finder.find_stragglers(masters.state, session, 1.0)
     assert not finder and len(medians) == 2

@@ -1,0 +1,115 @@
+"""`expensive=True` and `resume`: no mistake after a function repeats one of its finished calls."""
+
+import logging
+from collections import Counter
+
+import pytest
+
+import jobrunner as jr
+from tests.support.inline.resumable import Project, project  # noqa: F401 - a fixture
+
+FLOW = """
+    import uuid
+
+    import jobrunner as jr
+
+    def ask(line):
+        with open("calls", "a") as log:
+            log.write(line + "\\n")
+        word, number = line.split()
+        return {{"word": word, "n": int(number), "id": uuid.uuid4().hex}}
+
+    def broken(row):
+        raise jr.NonRetryableError("a mistake")
+
+    answers = jr.read_text("in").map(ask, expensive=True)
+    job = {job}
+"""
+LINES = 12
+
+
+def calls(project: Project) -> Counter[str]:  # noqa: F811
+    return Counter((project.home / "calls").read_text().splitlines())
+
+
+@pytest.mark.parametrize(
+    ("corrected", "rows"),
+    [
+        ("answers.select('word', twice=jr.col('n') * 2).to_job('jsonl')", LINES),
+        ("answers.to_job('parquet')", LINES),
+        ("answers.select('n').to_job('csv')", LINES),
+        ("answers.filter(jr.col('n') >= 20).to_job('jsonl')", 4),
+        ("answers.map(lambda row: {'n': row['n']}, schema={'n': 'int64'}).to_job('parquet')", LINES),
+        ("answers.groupby('word').aggregate(total=jr.Sum('n')).to_job('jsonl')", 3),
+        ("answers.sort('n').to_job('jsonl')", LINES),
+        ("answers.join(jr.from_items([{'word': 'a', 'rank': 1}]), on='word').to_job('jsonl')", 4),
+    ],
+)
+def test_change_after_the_function_repeats_no_call(project, corrected, rows):  # noqa: F811
+    project.write("flow.py", FLOW.format(job="answers.map(broken).to_job('jsonl')"))
+    assert "a mistake" in str(project.run().error)
+    paid = calls(project)
+    assert paid
+
+    project.write("flow.py", FLOW.format(job=corrected))
+    resumed = project.run(resume=True)
+    assert resumed.error is None
+    assert len(resumed.records) == rows
+    assert list(calls(project).values()) == [1] * LINES
+
+
+def test_change_of_the_function_repeats_its_calls(project):  # noqa: F811
+    project.write("flow.py", FLOW.format(job="answers.select('n').to_job('jsonl')"))
+    project.run()
+    project.edit("int(number)", "-int(number)")
+    resumed = project.run(resume=True)
+    assert min(row["n"] for row in resumed.records) == -23
+    assert list(calls(project).values()) == [2] * LINES
+
+
+def test_change_of_the_declared_schema_repeats_no_call(project):  # noqa: F811
+    project.write("flow.py", FLOW.format(job="answers.to_job('parquet')"))
+    project.edit("expensive=True", "expensive=True, schema={'word': 'int64', 'n': 'int64', 'id': 'string'}")
+    assert "ask" in str(project.run().error)
+    project.edit("'word': 'int64'", "'word': 'string'")
+    assert len(project.run(resume=True).records) == LINES
+    assert list(calls(project).values()) == [1] * LINES
+
+
+@pytest.mark.parametrize("option", ["on_error='skip'", "on_error='keep'", "retries=2", "timeout=60"])
+@pytest.mark.parametrize("given", ["expensive=True", "concurrency=1"])
+def test_new_policy_keeps_the_tasks_in_which_no_call_failed(project, given, option):  # noqa: F811
+    project.write("flow.py", FLOW.format(job="answers.select('n').to_job('jsonl')"))
+    project.edit("expensive=True", given)
+    project.write("in/3.txt", "a 3\nb x\nc 23\n")
+    assert project.run(mappers=4).error is not None
+
+    project.edit(given, f"{given}, {option}")
+    if "on_error" not in option:
+        project.write("in/3.txt", "a 3\nb 13\nc 23\n")
+    resumed = project.run(resume=True, mappers=4)
+    assert resumed.error is None
+    assert [count for line, count in calls(project).items() if not line.endswith(("3", "x"))] == [1] * 9
+
+
+def test_run_without_resume_names_finished_work_and_leaves_it_usable(project, caplog):  # noqa: F811
+    project.write("flow.py", FLOW.format(job="answers.map(broken).to_job('jsonl')"))
+    project.run()
+    with caplog.at_level(logging.INFO):
+        project.plan()
+    assert "resume" in caplog.text
+
+    project.edit("answers.map(broken)", "answers")
+    assert len(project.run(resume=True).records) == LINES
+    assert list(calls(project).values()) == [1] * LINES
+
+
+def test_limit_still_stops_the_calls():
+    rows = jr.from_items(range(1000)).map(lambda n: 1 // (n < 100) * n, expensive=True)
+    assert rows.take(3, inline=True, mappers=1) == [0, 1, 2]
+
+
+def test_explain_gives_the_reason_for_the_number_of_tasks():
+    text = str(jr.from_items(range(1000)).map(str, expensive=True).explain())
+    assert "results" in text
+    assert "expensive" in text
