@@ -129,7 +129,7 @@ def _job_overrides(
         typer.Option(
             "--depends-on",
             metavar="URL",
-            help="File, directory or glob whose change makes --resume rerun all tasks. Repeatable.",
+            help="File, directory or glob whose change makes --resume rerun all tasks, or `none`. Repeatable.",
         ),
     ] = None,
     env: Annotated[

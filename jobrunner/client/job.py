@@ -220,7 +220,8 @@ class Job(JobDefinition):
         requirements: Path of a uv.lock, pylock.toml or requirements.txt, or a list of lines. Workers install them once.
         check_versions: Fail if a worker has a different version of an imported package (default). False only warns.
         depends_on: Files, directories, globs or URLs that the functions read through native code or other programs. A
-            run with `resume` reuses no task after one of them has changed. They are not shipped.
+            run with `resume` reuses no task after one of them has changed. They are not shipped. To resume
+            tasks that ran a child program, it must be given, if only as [].
         env: Environment variables for the tasks: a list of names, whose values are read when the job is submitted, or
             a dict, in which None removes a variable. The values are treated as secrets.
         cpus: CPUs for each task. Defaults to one slot's share; a task that requests more occupies several slots.

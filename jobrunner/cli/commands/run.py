@@ -219,6 +219,8 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
     for name, value in overrides.items():
         if name == "env":
             changes[name] = {**resolve_env(graph_of(job).env), **resolve_env(value)}
+        elif name == "depends_on":
+            changes[name] = [*(graph_of(job).depends_on or ()), *(path for path in value if path != "none")]
         elif isinstance(value, list):
             # A list option, such as --file, extends the job's own list.
             changes[name] = [*getattr(graph_of(job), name), *value]

@@ -232,7 +232,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     archives: Sequence[str | PathLike[str]] = ()
     requirements: str | PathLike[str] | Sequence[str] = ()
     check_versions: bool = True
-    depends_on: Sequence[str | PathLike[str]] = ()
+    depends_on: Sequence[str | PathLike[str]] | None = None  # Empty if the user has declared that there is nothing.
     env: Sequence[str] | Mapping[str, str | None] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
     dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.

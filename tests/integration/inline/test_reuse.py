@@ -326,6 +326,80 @@ def test_task_with_reads_that_raise_no_event_is_not_reused(
     assert f"must run because {reason}" in caplog.text
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        "pq.read_table('rates')",
+        "pq.read_table(os.path.join('rates', 'day=' + str(1)))",
+        "pq.read_table('rates/day={}/part'.format(1))",
+        "pq.read_table(f'rates-{len(key)}.parquet')",
+    ],
+)
+def test_directory_or_computed_name_that_native_code_reads_is_compared(project: Project, use: str) -> None:
+    def write_rates(rate: int) -> None:
+        os.makedirs("rates/day=1", exist_ok=True)
+        for path in ("rates/day=1/part", "rates-1.parquet"):
+            pq.write_table(pa.table({"rate": [rate]}), path)
+
+    write_rates(1)
+    fail_in_reduce(project, "int(number)", f"{use}['rate'][0].as_py()", "import random", "import pyarrow.parquet as pq")
+    assert project.resume().reused == ALL_MAPS
+    write_rates(2)
+    assert project.resume().reused == NO_MAPS
+
+
+def test_named_directories_of_input_logs_and_observed_files_repeat_no_other_task(project: Project) -> None:
+    for number in range(250):
+        project.write(f"scans/{number}.png", "1")
+    project.write("calls/all.txt", "")
+    work = "pa.scalar(len('in')).as_py() + len(open(f'scans/{number}.png').read())"
+    log = "print(line, file=open(os.path.join('calls', 'all' + chr(46) + 'txt'), 'a'))"
+    fail_in_reduce(
+        project, "int(number)", work, 'jr.counter("lines").add(1)', log, "import random", "import pyarrow as pa"
+    )
+    project.write("scans/249.png", "22")
+    project.write("in/0.txt", "a 1\n")
+    assert project.resume().reused == {"map": 3, "reduce": 0}
+
+
+@pytest.mark.parametrize(
+    "use",
+    ["subprocess.check_output(['./rate', 'table'], cwd='.')", "subprocess.getoutput('./rate table')"],
+)
+def test_child_program_needs_depends_on_and_is_compared_with_its_arguments(project: Project, use: str) -> None:
+    project.write("rate", "#!/bin/sh\ncat $1\n")
+    os.chmod("rate", 0o755)
+    project.write("table", "1")
+    fail_in_reduce(project, "int(number)", f"int({use})", "import random", "import subprocess")
+    with pytest.raises(SpecError, match=r"a child program.*depends_on=\[\]"):
+        project.resume()
+
+    project.edit("reduce=total", "reduce=total, depends_on=[]")
+    assert project.resume().reused == ALL_MAPS
+    project.write("table", "2")
+    assert project.resume().reused == NO_MAPS
+    project.write("rate", "#!/bin/sh\necho 3\n")
+    assert project.resume().reused == NO_MAPS
+
+
+@pytest.mark.fresh_interpreters  # Otherwise the tests' own wrapper starts the program.
+def test_program_that_a_library_runs_in_passing_needs_no_depends_on(project: Project) -> None:
+    fail_in_reduce(
+        project, "int(number)", "len(str(find_library('c')))", "import random", "from ctypes.util import find_library"
+    )
+    assert project.resume().reused == ALL_MAPS
+
+
+def test_directory_that_is_too_large_to_compare_needs_depends_on(project: Project) -> None:
+    for number in range(250):
+        project.write(f"scans/{number}", "1")
+    fail_in_reduce(
+        project, "int(number)", "pa.OSFile(f'scans/{number}').size()", "import random", "import pyarrow as pa"
+    )
+    with pytest.raises(SpecError, match=r"directory .*scans'.*depends_on"):
+        project.resume()
+
+
 def test_cache_of_a_compiled_function_is_no_dependency(project: Project) -> None:
     pytest.importorskip("numba")
     compiled = "import numba\n@numba.njit(cache=True)\ndef same(x): return x"
@@ -455,7 +529,8 @@ def write_lookup_tables(number: int) -> None:
 def test_data_file_that_a_library_reads_is_compared(project: Project, setup: str, use: str) -> None:
     write_lookup_tables(1)
     params = {"table": "my data/n.parquet"}
-    fail_in_reduce(project, "int(number)", f"int(number) + int({use})", "import random", setup, params=params)
+    edits = ("int(number)", f"int(number) + int({use})", "import random", setup, "=total", "=total, depends_on=[]")
+    fail_in_reduce(project, *edits, params=params)
     assert project.resume(params=params).reused == ALL_MAPS
     write_lookup_tables(2)
     outcome = project.resume(params=params)

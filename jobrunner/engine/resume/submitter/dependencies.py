@@ -23,7 +23,7 @@ from jobrunner.support.spelling import option
 def dependency_versions(job: JobGraph) -> dict[str, str]:
     """Return a hash for each of a job's dependencies, under the name that messages use. Raises SpecError."""
     hashes = {}
-    for dependency in job.depends_on:
+    for dependency in job.depends_on or ():
         url = os.fspath(dependency)
         shown = shown_url(url)
         try:

@@ -144,6 +144,7 @@ class JobCodeFingerprints:
         shared = self._shared_parts(plan, hasher)
         codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
         before_stored = _stages_up_to_stored_results(self.job)
+        own_paths = {plan.output.url, *(file.url for file in plan.inputs)}
         fingerprints: list[Fingerprint] = []
         for (name, source), code in codes.items():
             stage = plan.stage(StageName(name))
@@ -159,7 +160,7 @@ class JobCodeFingerprints:
                 source=source,
                 parts=limit_parts(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
                 invariants=_invariant_hash(settings, code, invariant_code, run),
-                files=self.fingerprinter.named_files(code, plan.params),
+                files=self.fingerprinter.named_files(code, plan.params, own_paths),
             )
             fingerprints.append(fingerprint)
         return tuple(fingerprints)

@@ -325,6 +325,8 @@ class Resumption:
             raise SpecError(f"ignore_code_changes: saved rows may use a class that the job no longer has: {missing}")
         plan, matches = self._matched_plan(plan, code, history)
         _refuse_second_append(plan, matches, history)
+        if code.job.depends_on is None:
+            _refuse_unknown_reads(matches)
         for line in _describe(plan, matches, history, code.job.operations):
             logger.warning("resume: %s", line)
         return plan
@@ -449,6 +451,20 @@ def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", histo
     runs = {task.record.run for outcome in matches.values() for task in outcome.reusable.values()}
     if runs and plan.output.new_files is None:
         committer_for(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
+
+
+def _refuse_unknown_reads(matches: "dict[str, StageMatch]") -> None:
+    """Raise SpecError if tasks would be reused although only the user can tell what they have read."""
+    from jobrunner.engine.resume.task.opened_files import UNKNOWN_PREFIX
+
+    tasks = (task for outcome in matches.values() for task in outcome.reusable.values())
+    unknown = next((path for task in tasks for path, _ in task.record.opened if path.startswith(UNKNOWN_PREFIX)), None)
+    if unknown is not None:
+        raise SpecError(
+            f"resume: the finished tasks used {unknown.removeprefix(UNKNOWN_PREFIX)}, and may have read files that "
+            "have changed since; list those in depends_on= (--depends-on), which runs the tasks again this once, "
+            "or keep the tasks with depends_on=[] (--depends-on none)"
+        )
 
 
 def _describe(

@@ -130,11 +130,11 @@ class JobFingerprinter:
             names[number] += "'" * (seen[names[number]] - 1)
         return names
 
-    def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
+    def named_files(self, code: CodeFingerprint, params: Params, own: Set[str]) -> tuple[str, ...]:
         """Return the data files whose paths occur in the functions' strings, or in the parameters that they read."""
         module_directories = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
         values = (str(value)[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
-        return named_files({*code.texts, *values}, module_directories)
+        return named_files({*code.texts, *values}, module_directories, own)
 
     def may_be_seeded(self) -> bool:
         """Return False if the program has certainly not seeded a global random number generator."""

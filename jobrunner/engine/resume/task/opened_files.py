@@ -7,7 +7,7 @@ for it. A task depends on its own reads, on those made while importing the job, 
 have left state in its process. If some reads cannot be known, the record gives the reason instead, and is never reused.
 
 An environment variable is recorded like a file, with a digest of its value as the version.
-Native code raises no events. `resume/submitter/named_files.py` and `Job.depends_on` cover what it reads.
+Native code and child programs raise no events. Named files, arguments and `Job.depends_on` cover what they read.
 """
 
 import contextlib
@@ -33,6 +33,7 @@ from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage import client_cache
 from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.resume.task import variable_lookups
+from jobrunner.engine.resume.task.named_directories import NamedDirectory
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import JOBRUNNER_DIRECTORY, is_installed, package_copy
 from jobrunner.support.system import portability
@@ -42,6 +43,9 @@ FILES_MAX = 1_000
 
 # With the name of a variable, this takes the place of a path.
 VARIABLE_PREFIX = "environment variable "
+
+# So does this, with a description of something that the task may have read unobserved. Only `depends_on` can tell.
+UNKNOWN_PREFIX = "unknown: "
 
 _HASHED_BYTES_MAX = 1 << 16
 _SPECIAL = "special"  # The version of a device, a pipe or a socket.
@@ -86,6 +90,8 @@ _MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")
 
 # multiprocessing and its derivatives start an interpreter without an event, and then open a pipe to it in these files.
 _STARTS_INTERPRETER = re.compile(r"/popen_(spawn|forkserver|loky)\w*\.py$")
+# These modules start a program on behalf of their caller.
+_LAUNCHER = re.compile(r"/(subprocess|threading|asyncio/\w+|concurrent/futures/\w+)\.py$|<frozen os>")
 _INTERPRETER = re.compile(r"""(^|[\s/"'])python[\d.]*($|[\s"'])""")
 _PYTHON_SCRIPT = re.compile(rb"#!(/bin/sh\n'''exec' )?[^\n]*python")  # pip uses /bin/sh if Python's path is long.
 _COMMAND_WORD = re.compile(r"[\w./+-]+")
@@ -166,6 +172,7 @@ class ReadObserver:
         # The import or task that is being observed. Files are keyed by their absolute paths.
         self._current_reads: dict[str, _OpenedFile | None] = {}  # None marks an ignored file.
         self._created: set[str] = set()  # The files that were created or truncated. Later reads do not count.
+        self._opened: set[str] = set()  # The first files that Python has opened, in any mode.
         self._directory = ""
         self._working_directory = ""
         self._input_paths: Callable[[], Collection[str]] = tuple
@@ -186,7 +193,7 @@ class ReadObserver:
         """Observe an import or a task, and add what it has read to `reads`.
 
         directory:   The worker's directory. It holds shipped files and scratch space, which are ignored.
-        named:       Files that are treated as read if they exist.
+        named:       Files and directories that are treated as read if they exist.
         input:       Returns the real paths of the task's input, which is compared elsewhere.
         opens_input: Whether each input record is a file that user code opens. Later tasks are assumed not to use it.
         """
@@ -201,13 +208,18 @@ class ReadObserver:
         self._opens_input = opens_input
         self._task_reads |= self._last_input
         self._last_input = set()
-        for path in filter(os.path.isfile, map(package_copy.path_of, named)):
-            self._note_read(path)
+        directories = []
+        for path in map(package_copy.path_of, named):
+            if os.path.isfile(path):
+                self._note_read(path)
+            elif os.path.isdir(path) and not self._is_exempt(os.path.realpath(path) + os.sep):
+                directories.append(NamedDirectory(path, file_version))
         self._idle_thread = None
         try:
             yield
         finally:
             self._idle_thread = threading.get_ident()
+            self._note_directories(directories)
             self._finish()
 
     @property
@@ -258,11 +270,19 @@ class ReadObserver:
         self._last_input = set()
         self._reuse_blocker = ""
 
+    def _note_directories(self, directories: Iterable[NamedDirectory]) -> None:
+        for directory in directories:
+            versions = directory.dependencies(self._opened.copy())
+            if versions is None:
+                versions = {f"{UNKNOWN_PREFIX}the large directory {directory.path!r}": ""}
+            self._task_reads.update((escape_surrogates(path), version) for path, version in versions.items())
+
     def _finish(self) -> None:
         """Remember the files that were read, except for scratch files."""
         current_reads = self._current_reads
         self._current_reads = {}
         self._created = set()
+        self._opened = set()
         # Another thread may still add one.
         for absolute, file in list(current_reads.items()):
             if file is None or len(self._task_reads) > FILES_MAX or file.is_scratch():
@@ -310,6 +330,9 @@ class ReadObserver:
             # The call will fail, and create nothing.
             return
 
+        if len(self._opened) < FILES_MAX:
+            self._opened.add(absolute)
+
         starts_empty = flags & (os.O_TRUNC | os.O_EXCL)
         reads = access != os.O_WRONLY and not starts_empty and absolute not in self._created
         writes = access != os.O_RDONLY
@@ -353,10 +376,25 @@ class ReadObserver:
             self._note_read(path)
 
     def on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
-        words = [arguments] if isinstance(arguments, str | bytes | os.PathLike) else arguments
-        command = " ".join(map(os.fsdecode, [program or "", *words]))
-        if _is_caused_by_job() and _starts_python(command):
+        if not _is_caused_by_job():
+            return
+        given = [arguments] if isinstance(arguments, str | bytes | os.PathLike) else arguments
+        words = [os.fsdecode(word) for word in (program or "", *given)]
+        command = " ".join(words)
+        if _starts_python(command):
             self._add_reuse_blocker(_CHILD_STARTED)
+
+        # Only the event of `Popen` has a working directory.
+        directory = os.fsdecode(others[0]) if others and isinstance(others[0], str | bytes | os.PathLike) else ""
+        names = [*words, *_COMMAND_WORD.findall(command)[:_COMMAND_WORDS_MAX]]
+        executables = filter(None, map(shutil.which, names[:_COMMAND_WORDS_MAX]))
+        for path in filter(os.path.isfile, [*executables, *(os.path.join(directory, name) for name in names)]):
+            self._note_read(path)
+
+        # Libraries run programs such as `uname` in passing, which is no reason to stop a resumed run.
+        caller = next((file for file in _callers() if not _LAUNCHER.search(file)), "")
+        if caller.startswith(JOBRUNNER_DIRECTORY) or not _is_library(caller):
+            self._task_reads.add((f"{UNKNOWN_PREFIX}a child program", ""))
 
     def on_variable(self, name: str) -> None:
         path = VARIABLE_PREFIX + name
