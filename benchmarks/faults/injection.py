@@ -53,9 +53,9 @@ class Run:
         self._find_descendants()
         return self._process.poll() is not None
 
-    def wait(self) -> int:
+    def wait(self, poll_s: float = _POLL_S) -> int:
         """Return the program's exit status."""
-        _wait_until(self.has_ended, "the program to end")
+        _wait_until(self.has_ended, "the program to end", poll_s)
         return self._process.returncode
 
     def kill(self) -> None:
@@ -177,10 +177,10 @@ def _repeated_percent(earlier_rows: dict[Calls, set[int]]) -> float:
     return 100 * repeated / sum(map(len, earlier_rows.values()))
 
 
-def _wait_until(condition: Callable[[], bool], what: str) -> None:
+def _wait_until(condition: Callable[[], bool], what: str, poll_s: float = _POLL_S) -> None:
     """Poll slowly, since a condition may list all processes. The runner adds the log to a BenchmarkError."""
     deadline = time.monotonic() + _WAIT_S_MAX
     while not condition():
         if time.monotonic() > deadline:
             raise BenchmarkError(f"waited {_WAIT_S_MAX} s for {what}")
-        time.sleep(_POLL_S)
+        time.sleep(poll_s)

@@ -1,7 +1,7 @@
 """The faults, and the functions that every system calls for each row.
 
-A function returns its argument, and logs the call. The last call of one function does not return until the fault has
-happened. So every system meets the fault in the same state, with one unfinished task in that stage.
+A function takes a moment, logs the call, and returns its argument. The last call of one function does not return
+until the fault has happened. So every system meets the fault in the same state, with one unfinished task in that stage.
 
 The functions run in other processes than the code that injects the fault, so they communicate through files.
 """
@@ -19,6 +19,8 @@ PARTS = 8
 
 _ID_BYTES = 8
 _POLL_S = 0.2
+# Without a duration, whichever worker is ready first would get most tasks, and a kill would measure that race.
+_CALL_S = 0.002
 
 
 class Action(Enum):
@@ -77,6 +79,7 @@ def row_function(trial: Trial, stage: str, worker_pid: Callable[[], int]) -> Cal
     held_call = trial.size if FAULTS[trial.workload].stage == stage else None
 
     def call(row_id: int) -> int:
+        time.sleep(_CALL_S)
         with calls.log.open("ab", buffering=0) as log:
             log.write(array("q", [row_id]))
             call_number = log.tell() // _ID_BYTES

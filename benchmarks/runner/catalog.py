@@ -11,6 +11,7 @@ MODULES = {
     "everyday": "benchmarks.jobs.everyday",
     "parsed": "benchmarks.jobs.parsed",
     "extraction": "benchmarks.jobs.extraction",
+    "slow-calls": "benchmarks.jobs.slow_calls",
     "streaming": "benchmarks.jobs.streaming",
     "mrjob": "benchmarks.jobs.mrjob_script",
     "loops": "benchmarks.jobs.loops",

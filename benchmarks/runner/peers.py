@@ -147,9 +147,9 @@ def ray_cluster(cpus: int = CPUS) -> Iterator[None]:
 
 
 @contextmanager
-def ray_data():
+def ray_data(cpus: int = CPUS):
     """Start Ray, and yield the module `ray.data`."""
-    with ray_cluster():
+    with ray_cluster(cpus):
         import ray.data
 
         context = ray.data.DataContext.get_current()
