@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
     from jobrunner.client.remote.locks import AsyncLock, Lock
-    from jobrunner.commit.lakehouse.compaction import CompactionReport, compact
     from jobrunner.commit.open_output import open_output
     from jobrunner.commit.reader import Output
     from jobrunner.connectors.avro.format import Avro
@@ -105,6 +104,7 @@ if TYPE_CHECKING:
     )
     from jobrunner.engine.functions.task_context import task
     from jobrunner.engine.functions.total_order import TotalOrder
+    from jobrunner.lakehouse.commit.compaction import CompactionReport, compact
     from jobrunner.protocol.run_options import RunOptions
     from jobrunner.protocol.run_report import RunReport
     from jobrunner.support.errors import (
@@ -152,7 +152,7 @@ _NAMES_BY_MODULE = {
     "jobrunner.protocol.run_report": ("RunReport",),
     "jobrunner.client.job": ("Input", "Job", "Step"),
     "jobrunner.client.remote.locks": ("AsyncLock", "Lock"),
-    "jobrunner.commit.lakehouse.compaction": ("CompactionReport", "compact"),
+    "jobrunner.lakehouse.commit.compaction": ("CompactionReport", "compact"),
     "jobrunner.commit.open_output": ("open_output",),
     "jobrunner.commit.reader": ("Output",),
     "jobrunner.dataset.api.dataset": ("Dataset", "GroupedDataset"),

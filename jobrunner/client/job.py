@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat, merge_rule_of, part_sink
+from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat, merge_rule_of, part_sink, row_policy_of
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.engine.functions.aggregate import Aggregate, check_aggregate, is_fold
@@ -562,7 +562,6 @@ def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
     # Only a dataset has a summary, and it may use the options below.
     if graph.dataset_summary or not isinstance(format, TransactionalFormat):
         return
-    from jobrunner.data.formats.lakehouse.formats import row_policy_of  # Lazy, because few jobs write a table.
 
     refuse_policy(row_policy_of(format), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
     if merge_rule_of(format) is None:

@@ -11,7 +11,6 @@ Each protocol commits with one atomic operation, and has its own `committer.py` 
 
     directory/      local file systems, NFS and HDFS: the rename of a directory
     object_store/   S3, GCS and other stores: the creation of _SUCCESS
-    lakehouse/      tables, such as Delta and Iceberg: a new version. Databases commit in their connector
 
     committer.py, registry.py                   the interface, and the choice of a committer for an output
     manifest.py, listing.py                     COMMIT.json, _SUCCESS, and the file listings of attempts

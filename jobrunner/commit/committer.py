@@ -32,8 +32,9 @@ from jobrunner.support.spelling import option
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from jobrunner.commit.reader import VerifyReport
+    from jobrunner.commit.reader import Output, VerifyReport
     from jobrunner.commit.recovery import ManifestLocation, OutputLocation
+    from jobrunner.data.formats.outputs import TransactionalFormat
 
 
 class OutputRequest(msgspec.Struct, frozen=True):
@@ -204,6 +205,11 @@ class OutputCommitter(ABC):
     def is_visible(cls, url: str, job: JobId) -> bool:
         """Return whether this host's mount shows a commit that a job has made. Raises OSError or JobrunnerError."""
         return True
+
+    @classmethod
+    def open_table(cls, url: str, name: str, format: "TransactionalFormat | None") -> "Output | None":
+        """Open a table's rows or its kept records. Return None if no format is given and no table is found."""
+        return None
 
     @classmethod
     def verify(cls, url: str) -> "VerifyReport":

@@ -2,11 +2,11 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING, cast
 
 from jobrunner.commit import reader
 from jobrunner.commit.bad_records import KeptRecords
 from jobrunner.commit.reader import NoOutput, Output, manifest_of
+from jobrunner.commit.registry import TABLE, committer_named
 from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat
 from jobrunner.data.formats.registry import resolve_format
 from jobrunner.data.storage.filesystem import storage_errors
@@ -16,9 +16,6 @@ from jobrunner.protocol.default_options import configured_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
-
-if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 
 # An audit event for reads that Python's own audit events miss. A resumed job reruns any task that raised this event.
 _UNTRACKED_READ_EVENT = "jobrunner.unobserved_output"
@@ -74,7 +71,7 @@ def _open(url: str, name: str, format: OutputFormat | str | None) -> Output:
         sys.audit(_UNTRACKED_READ_EVENT, url)
     resolved = None if format is None else resolve_format("output_format", format, OutputFormat)
     if isinstance(resolved, TransactionalFormat) and not isinstance(resolved, DatabaseFormat):
-        table = _open_table(url, name, cast("LakehouseFormat", resolved))
+        table = _open_table(url, name, resolved)
     else:
         try:
             return _open_directory(url, name, format)
@@ -94,9 +91,7 @@ def _open_directory(url: str, name: str, format: OutputFormat | str | None) -> O
     return KeptRecords(output.url, [manifest_of(output)])
 
 
-def _open_table(url: str, name: str, format: "LakehouseFormat | None") -> Output | None:
-    from jobrunner.commit.lakehouse.reading import open_table_output
-
+def _open_table(url: str, name: str, format: TransactionalFormat | None) -> Output | None:
     sys.audit(_UNTRACKED_READ_EVENT, url)
     with storage_errors(f"{url} cannot be read", brief=True):
-        return open_table_output(url, name, format)
+        return committer_named(TABLE).open_table(url, name, format)

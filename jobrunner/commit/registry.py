@@ -24,7 +24,7 @@ _ON_DEMAND = {
     "multipart": ("jobrunner.commit.object_store.committer", "ObjectStoreCommitter"),  # For S3.
     "move": ("jobrunner.commit.object_store.committer", "ObjectStoreCommitter"),  # For GCS.
     "manifest": ("jobrunner.commit.object_store.committer", "ManifestCommitter"),  # For any object store.
-    TABLE: ("jobrunner.commit.lakehouse.committer", "LakehouseCommitter"),
+    TABLE: ("jobrunner.lakehouse.commit.committer", "LakehouseCommitter"),
     DATABASE: ("jobrunner.connectors.database.commit.committer", "DatabaseCommitter"),
 }
 

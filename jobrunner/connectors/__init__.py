@@ -16,9 +16,12 @@ Start reading at `delta/format.py`.
 """
 
 from jobrunner.data.formats.inputs import DataSource, ScanSelection, TableScan
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSource
-from jobrunner.data.formats.lakehouse.scan_file import ScanFile
-from jobrunner.data.formats.lakehouse.table import (
+from jobrunner.data.formats.outputs import DataSink
+from jobrunner.data.formats.provenance import Provenance
+from jobrunner.data.formats.scans import ColumnTest, Junction, ScanFilter, TableSize
+from jobrunner.lakehouse.format.formats import LakehouseFormat, TableSource
+from jobrunner.lakehouse.format.scan_file import ScanFile
+from jobrunner.lakehouse.format.table import (
     DataFile,
     FileFooter,
     JobMark,
@@ -33,9 +36,6 @@ from jobrunner.data.formats.lakehouse.table import (
     TransactionState,
     object_store_options,
 )
-from jobrunner.data.formats.outputs import DataSink
-from jobrunner.data.formats.provenance import Provenance
-from jobrunner.data.formats.scans import ColumnTest, Junction, ScanFilter, TableSize
 
 __all__ = [
     "ColumnTest",

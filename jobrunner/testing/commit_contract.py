@@ -9,9 +9,9 @@ from uuid import uuid4
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.registry import TABLE, committer_for, committer_named
-from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, Mode, TableChange, TableSink
 from jobrunner.data.formats.outputs import OutputFormat, with_mode, writing_rows
 from jobrunner.data.formats.values.row_buffer import RowBuffer
+from jobrunner.lakehouse.format.table import JobMark, JobOutcome, Mode, TableChange, TableSink
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CommitRefused, SpecError, StagingGone
 from jobrunner.support.failpoints import NAMES, intercepted

@@ -19,8 +19,8 @@ from pyiceberg import manifest
 from pyiceberg.table.update.snapshot import _FastAppendFiles
 
 import jobrunner as jr
-from jobrunner.commit.lakehouse import loaded_files
-from jobrunner.data.formats.lakehouse import parquet_source
+from jobrunner.lakehouse.commit import loaded_files
+from jobrunner.lakehouse.format import parquet_source
 from tests.contract.connectors.test_table_evolution import add_column
 from tests.contract.connectors.test_table_reading import add_deletes, append
 from tests.support.formats.tables import KINDS, Lake, Row, before_next_commit, in_order

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -83,20 +84,27 @@ def test_packages_explain_themselves_and_import_nothing(modules: Modules) -> Non
 
 def test_only_registries_name_connectors(modules: Modules) -> None:
     """import-linter does not see a module that is imported by its name."""
-    outside_runner = ("__init__.py", "cli/", "compat/", "connectors/", "dataset/", "testing/")
+    outside_runner = ("__init__.py", "cli/", "compat/", "connectors/", "dataset/", "lakehouse/", "testing/")
     named = set()
     for name, nodes in modules.items():
         texts = (node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
         if not name.startswith(outside_runner):
             named |= {
-                (name, text.split(".")[1]) for text in texts if re.match(r"jobrunner\.(connectors|dataset)", text)
+                (name, text.split(".")[1])
+                for text in texts
+                if re.match(r"jobrunner\.(connectors|dataset|lakehouse)", text)
             }
-    assert named == {("commit/registry.py", "connectors"), ("data/formats/registry.py", "connectors")}
+    registries = set(product(["commit/registry.py", "data/formats/registry.py"], ["connectors", "lakehouse"]))
+    others = {
+        ("client/submission/preparation.py", "lakehouse"),
+        ("engine/resume/submitter/first_format.py", "lakehouse"),
+    }
+    assert named == registries | others
 
 
 @pytest.mark.long
-def test_runner_counts_words_without_datasets_and_connectors(tmp_path: Path) -> None:
-    omitted = shutil.ignore_patterns("compat", "connectors", "dataset")
+def test_runner_counts_words_without_datasets_connectors_and_tables(tmp_path: Path) -> None:
+    omitted = shutil.ignore_patterns("compat", "connectors", "dataset", "lakehouse")
     shutil.copytree(ROOT / "jobrunner", tmp_path / "jobrunner", ignore=omitted)
     (tmp_path / "in.txt").write_text("a b a\n")
 

@@ -5,12 +5,12 @@ import difflib
 import pytest
 
 from jobrunner.cluster.directory import ClusterFile
-from jobrunner.commit.lakehouse import loaded_files
-from jobrunner.commit.lakehouse.protocol import TableRecord
 from jobrunner.commit.object_store.staging import Marker
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume.records import FinishedTask, RunRecord
 from jobrunner.engine.shipping.bundle import Bundle
+from jobrunner.lakehouse.commit import loaded_files
+from jobrunner.lakehouse.commit.protocol import TableRecord
 from jobrunner.master.state import snapshot
 from jobrunner.master.state.commands import CommandEntry
 from tests.support.stored import fields

@@ -166,7 +166,7 @@ def compact(
       jobrunner compact s3://lake/orders
       jobrunner compact shop.sales --format iceberg:catalog=./lake
     """
-    from jobrunner.commit.lakehouse import compaction
+    from jobrunner.lakehouse.commit import compaction
 
     with set_defaults({"settings": load_settings(config, sets or ())}):
         report = compaction.compact(table, format)

@@ -7,9 +7,7 @@ input_check, input_sampler    check the input files; sample them for TotalOrder(
 output_choice, output_check   choose the committer and apply the rules of loads; check the output
 resuming, shuffle_choice      find the work of earlier runs; choose the reducers
 pipes, trial                  input that can be read only once; the option `limit`
-repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
-file_changes, fingerprints    which files `incremental` takes as new, renamed or changed
-source_tables                 what `incremental` reads from Delta and Iceberg tables
+repeats                       the option `job_id`, which may leave nothing to run
 job_keys, idle_runs           how a repeated job is recognized; the result of a run with nothing to do
 work_digests                  the items, filters and file versions that a repeated job must share
 misspelled_params             parameters that are set under another name than the code reads

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import islice
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -53,6 +54,9 @@ if TYPE_CHECKING:
     from jobrunner.support.spec.plan_values import OutputTarget
 
 logger = logging.getLogger(__name__)
+
+# Only tables record what they have loaded, and the runner does not import their package.
+_WITH_NEW_FILES = "jobrunner.lakehouse.loads.incremental:with_new_files"
 
 _SMALL_INPUT_BYTES = 1 << 20
 
@@ -138,9 +142,7 @@ def prepare(
 def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
     """Choose the files of incremental sources, and then compile a dataset."""
     if request.graph.is_incremental:
-        from jobrunner.client.submission.incremental import with_new_files
-
-        request = with_new_files(request, settings)
+        request = resolve_name(_WITH_NEW_FILES)(request, settings)
     else:
         request = msgspec.structs.replace(request, graph=checked_as_load(request, settings))
     graph = request.graph.compiled(

@@ -1,4 +1,4 @@
-"""Delta Lake tables. deltalake handles the log; `data.formats.lakehouse` and `commit.lakehouse` do the rest.
+"""Delta Lake tables. deltalake handles the log; `lakehouse.format` and `lakehouse.commit` do the rest.
 
 format.py        the public class Delta and its sink, which import neither pyarrow nor deltalake
 log.py           snapshots and commits

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSource
-from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
-from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
-from jobrunner.data.formats.lakehouse.table import LakehouseTable, TableAddress, TableSink
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.lakehouse.format.formats import LakehouseFormat, TableSource
+from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
+from jobrunner.lakehouse.format.parquet_source import ParquetTableSource
+from jobrunner.lakehouse.format.table import LakehouseTable, TableAddress, TableSink
 from jobrunner.support.extras import Extra
 
 

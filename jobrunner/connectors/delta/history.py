@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry
 from jobrunner.data.storage.filesystem import map_urls, open_input
+from jobrunner.lakehouse.format.table import BrokenHistoryError, HistoryEntry
 from jobrunner.support.spec.plan_values import TablePosition
 
 

@@ -32,7 +32,14 @@ from jobrunner.connectors.delta.history import entry_digest, read_history
 from jobrunner.connectors.delta.statistics import encode_statistics
 from jobrunner.connectors.delta.transactions import CHECKED, expiring_versions, lasting_transaction
 from jobrunner.data.columns.arrow import numbers_of
-from jobrunner.data.formats.lakehouse.scan import (
+from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
+from jobrunner.data.storage.client_cache import refresh
+from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.partition_columns import partition_directory
+from jobrunner.data.storage.permissions import make_output_directories
+from jobrunner.data.storage.retries import TransientError, send
+from jobrunner.data.storage.urls import is_local
+from jobrunner.lakehouse.format.scan import (
     SnapshotScan,
     make_scan,
     pack_deletions,
@@ -40,9 +47,9 @@ from jobrunner.data.formats.lakehouse.scan import (
     stored_bound,
     stored_value,
 )
-from jobrunner.data.formats.lakehouse.scan_file import ScanFile
-from jobrunner.data.formats.lakehouse.schemas import encode_schema, map_fields, walk, with_only_ids
-from jobrunner.data.formats.lakehouse.table import (
+from jobrunner.lakehouse.format.scan_file import ScanFile
+from jobrunner.lakehouse.format.schemas import encode_schema, map_fields, walk, with_only_ids
+from jobrunner.lakehouse.format.table import (
     FILE_REMOVING_MODES,
     REWRITE_FIX,
     VERSION_PREFIX,
@@ -62,13 +69,6 @@ from jobrunner.data.formats.lakehouse.table import (
     describe_error,
     object_store_options,
 )
-from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
-from jobrunner.data.storage.client_cache import refresh
-from jobrunner.data.storage.filesystem import open_filesystem
-from jobrunner.data.storage.partition_columns import partition_directory
-from jobrunner.data.storage.permissions import make_output_directories
-from jobrunner.data.storage.retries import TransientError, send
-from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from jobrunner.data.columns.types import children
-from jobrunner.data.formats.lakehouse.writer import NAN_COLUMNS
+from jobrunner.lakehouse.format.writer import NAN_COLUMNS
 
 _COLUMNS_MAX = 32  # The default of delta.dataSkippingNumIndexedCols.
 _TEXT_CHARS_MAX = 32  # As in Spark.

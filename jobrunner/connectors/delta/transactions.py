@@ -16,9 +16,9 @@ import msgspec
 import pyarrow.parquet as pq
 from deltalake.transaction import Transaction
 
-from jobrunner.data.formats.lakehouse.table import VERSION_PREFIX
 from jobrunner.data.storage.filesystem import map_urls, open_input
 from jobrunner.data.storage.listing import list_names
+from jobrunner.lakehouse.format.table import VERSION_PREFIX
 from jobrunner.support.ids import JOB_ID_PATTERN
 
 # Its version is a version of the table in which all our transactions have the far time.

@@ -1,4 +1,4 @@
-"""Iceberg tables. pyiceberg handles the metadata; `data.formats.lakehouse` and `commit.lakehouse` do the rest.
+"""Iceberg tables. pyiceberg handles the metadata; `lakehouse.format` and `lakehouse.commit` do the rest.
 
 format.py             the public class Iceberg and its sink, which import neither pyarrow nor pyiceberg
 catalog.py            snapshots and commits

@@ -51,9 +51,14 @@ from jobrunner.connectors.iceberg.history import read_history
 from jobrunner.connectors.iceberg.manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable, live_entries
 from jobrunner.connectors.iceberg.trust import check_no_plugin, force_storage_io, trusted_config
 from jobrunner.data.columns.types import children
-from jobrunner.data.formats.lakehouse.scan import SnapshotScan, make_scan, pack_deletions, stored_as, stored_value
-from jobrunner.data.formats.lakehouse.scan_file import ScanFile
-from jobrunner.data.formats.lakehouse.schemas import (
+from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
+from jobrunner.data.storage.filesystem import exists, map_urls
+from jobrunner.data.storage.listing import list_names
+from jobrunner.data.storage.permissions import make_sqlite_file
+from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of, shown_url
+from jobrunner.lakehouse.format.scan import SnapshotScan, make_scan, pack_deletions, stored_as, stored_value
+from jobrunner.lakehouse.format.scan_file import ScanFile
+from jobrunner.lakehouse.format.schemas import (
     encode_schema,
     field_id,
     map_fields,
@@ -61,7 +66,7 @@ from jobrunner.data.formats.lakehouse.schemas import (
     walk,
     with_only_ids,
 )
-from jobrunner.data.formats.lakehouse.table import (
+from jobrunner.lakehouse.format.table import (
     FILE_REMOVING_MODES,
     OVERWRITE_MODES,
     REWRITE_FIX,
@@ -81,12 +86,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSnapshot,
     TransactionState,
 )
-from jobrunner.data.formats.lakehouse.writer import NAN_COLUMNS, float_leaves
-from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
-from jobrunner.data.storage.filesystem import exists, map_urls
-from jobrunner.data.storage.listing import list_names
-from jobrunner.data.storage.permissions import make_sqlite_file
-from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of, shown_url
+from jobrunner.lakehouse.format.writer import NAN_COLUMNS, float_leaves
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition

@@ -18,8 +18,8 @@ from pyiceberg.exceptions import (
 from requests.exceptions import RequestException, SSLError
 from sqlalchemy.exc import OperationalError
 
-from jobrunner.data.formats.lakehouse.table import describe_error
 from jobrunner.data.storage import retries
+from jobrunner.lakehouse.format.table import describe_error
 
 T = TypeVar("T")
 

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.formats.lakehouse.scan import stored_bound
 from jobrunner.data.formats.tabular.calendars import DAY_US, widen_if_before_1900
 from jobrunner.data.formats.tabular.value_ranges import (
     UNKNOWN,
@@ -17,6 +16,7 @@ from jobrunner.data.formats.tabular.value_ranges import (
     constant_range,
     value_range,
 )
+from jobrunner.lakehouse.format.scan import stored_bound
 
 _TEXT_TYPES = (pa.string(), pa.binary())
 _TIME_UNITS = {"year": "Y", "month": "M", "day": "D", "hour": "h"}

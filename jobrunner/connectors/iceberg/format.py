@@ -8,10 +8,13 @@ from typing import Any
 
 from msgspec.structs import force_setattr
 
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, TableSource, stored_address
-from jobrunner.data.formats.lakehouse.parquet_sink import ParquetTableSink
-from jobrunner.data.formats.lakehouse.parquet_source import ParquetTableSource
-from jobrunner.data.formats.lakehouse.table import (
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.registry import require_extras
+from jobrunner.data.storage.urls import canonical_url, shown_url
+from jobrunner.lakehouse.format.formats import LakehouseFormat, TableSource, stored_address
+from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
+from jobrunner.lakehouse.format.parquet_source import ParquetTableSource
+from jobrunner.lakehouse.format.table import (
     CatalogTableSink,
     LakehouseTable,
     PartitionField,
@@ -19,9 +22,6 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSink,
     is_identifier,
 )
-from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.data.formats.registry import require_extras
-from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
 

@@ -12,8 +12,8 @@ from pyiceberg.table import Table
 from pyiceberg.table.snapshots import Operation, Snapshot
 
 from jobrunner.connectors.iceberg.file_io import url_of
-from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry
 from jobrunner.data.storage.filesystem import map_urls
+from jobrunner.lakehouse.format.table import BrokenHistoryError, HistoryEntry
 
 
 def read_history(table: Table, start: int) -> list[HistoryEntry]:

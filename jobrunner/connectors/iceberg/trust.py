@@ -15,8 +15,8 @@ from pyiceberg.io import FileIO
 from pyiceberg.utils.config import PYICEBERG_HOME, PYICEBERG_YML, Config
 
 from jobrunner.connectors.iceberg.file_io import StorageFileIO
-from jobrunner.data.formats.lakehouse.table import TableAddress
 from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.lakehouse.format.table import TableAddress
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.ownership import other_writers
 

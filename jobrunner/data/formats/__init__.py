@@ -12,7 +12,6 @@ registry           formats by name, and their descriptions in plans and manifest
 textual/           text, CSV and JSON Lines
 tabular/           Parquet and Arrow IPC
 binary/            fixed-length records and whole files
-lakehouse/         what all tables with versions share
 values/            conversion between Python values and Arrow columns
 detection          detection of a file's compression and encoding
 markers            sync markers, the split boundaries of binary files

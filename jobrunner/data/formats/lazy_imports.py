@@ -10,7 +10,7 @@ from jobrunner.support.system.imports import LazyModule, pa, pc
 
 __all__ = [
     "arrow", "arrow_types", "column_texts", "compression", "conversion", "inference", "json_columns",
-    "known_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "table_schemas", "value_batches",
+    "known_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
     "value_texts", "value_types",
 ]  # fmt: skip
 
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from jobrunner.data.columns import rows as row_values
     from jobrunner.data.columns import texts as column_texts
     from jobrunner.data.columns import types as arrow_types
-    from jobrunner.data.formats.lakehouse import schemas as table_schemas
     from jobrunner.data.formats.values import batches as value_batches
     from jobrunner.data.formats.values import json_columns, known_columns
     from jobrunner.data.formats.values import text_types as value_texts
@@ -46,5 +45,4 @@ else:
     value_texts = LazyModule("jobrunner.data.formats.values.text_types")
     value_types = LazyModule("jobrunner.data.formats.values.types")
     compression = LazyModule("jobrunner.data.storage.compression")
-    table_schemas = LazyModule("jobrunner.data.formats.lakehouse.schemas")
     known_columns = LazyModule("jobrunner.data.formats.values.known_columns")

@@ -43,6 +43,7 @@ from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.error_text import DURATION_FIX
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.spec.column_types import ColumnType, encode_schema, merge_text_types
+from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 
 if TYPE_CHECKING:
@@ -361,6 +362,9 @@ class TransactionalFormat(OutputFormat):
         """Return the format of the parts of a new table, for runs that never open one, such as `run_inline`."""
         raise NotImplementedError
 
+    def _row_policy(self) -> ErrorPolicy | None:
+        return None
+
 
 class DatabaseFormat(TransactionalFormat):
     """Base class of databases. They merge rows and parse text themselves, and have no place for kept records."""
@@ -383,6 +387,11 @@ def with_mode(format: TransactionalFormat, mode: str) -> TransactionalFormat:
     """Return the format of a table with another mode. Raises SpecError."""
     assert isinstance(format, msgspec.Struct)
     return type(format)(**msgspec.structs.asdict(format) | {"mode": mode})
+
+
+def row_policy_of(format: OutputFormat) -> ErrorPolicy | None:
+    """Return the policy for a dataset's rows that do not fit the table, or None if they fail the job."""
+    return format._row_policy() if isinstance(format, TransactionalFormat) else None
 
 
 def merge_rule_of(format: OutputFormat) -> MergeRule | None:

@@ -54,7 +54,7 @@ BUILT_IN = {
 }
 # In a plan, these classes replace the user's output format. Their field `target` describes the table.
 _TABLE_OUTPUTS = {
-    "table": "jobrunner.data.formats.lakehouse.output:LakehouseOutput",
+    "table": "jobrunner.lakehouse.format.output:LakehouseOutput",
     "database": "jobrunner.connectors.database.output:DatabaseOutput",
 }
 TABLES = ("delta", "iceberg")

@@ -15,7 +15,6 @@ from jobrunner.client.job import Input, Job
 from jobrunner.connectors.database.format import Database
 from jobrunner.connectors.delta.format import Delta
 from jobrunner.connectors.iceberg.format import Iceberg
-from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.schemas import SchemaLike, declared_schema
@@ -71,6 +70,7 @@ from jobrunner.engine.graph.limits import (
     read_retry_delay,
 )
 from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.lakehouse.format.table import Mode, SchemaMode
 from jobrunner.protocol.run_options import (
     CheckOptions,
     CollectOptions,

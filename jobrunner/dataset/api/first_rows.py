@@ -9,7 +9,6 @@ import pyarrow as pa
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
-from jobrunner.commit.lakehouse.discovery import find_table
 from jobrunner.commit.reader import NoOutput, Output, manifest_of, open_output
 from jobrunner.connectors.database.address import parse_address
 from jobrunner.data.columns.rows import decode_arrow_schema
@@ -26,6 +25,7 @@ from jobrunner.dataset.api.display import shown_column
 from jobrunner.dataset.operators.tables.exchange import HeadRows
 from jobrunner.dataset.scans.factory import open_scan
 from jobrunner.dataset.scans.interface import local_context
+from jobrunner.lakehouse.commit.discovery import find_table
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
 

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
 from jobrunner.data.formats.inputs import FileInputFormat, overrides
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat, merge_rule_of
@@ -51,6 +50,7 @@ from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve, schemas_withou
 from jobrunner.dataset.scans.interface import local_context
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
+from jobrunner.lakehouse.format.formats import LakehouseFormat
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings

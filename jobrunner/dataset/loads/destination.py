@@ -26,11 +26,16 @@ from jobrunner.commit.registry import table_committer
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.file_checks import sample_of
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
-from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import with_hints
-from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat, merge_rule_of
+from jobrunner.data.formats.outputs import (
+    DatabaseFormat,
+    OutputFormat,
+    TransactionalFormat,
+    merge_rule_of,
+    row_policy_of,
+)
 from jobrunner.data.formats.read_context import ExpectedColumns, ignore_record
 from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource

@@ -15,10 +15,9 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import hints_of
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.outputs import OutputFormat, row_policy_of
 from jobrunner.data.formats.provenance import Provenance
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.plan.graph import (

@@ -8,13 +8,13 @@ the table's position, and a load with another filter is refused.
 from msgspec.structs import replace
 
 from jobrunner.client.submission.work_digests import unordered_digest
-from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.increments import TableIncrement
-from jobrunner.data.formats.lakehouse.table import as_parquet
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import Expression, columns_in, conjuncts
 from jobrunner.dataset.plan.filter_digests import expression_digest
 from jobrunner.engine.graph.stages import Source
+from jobrunner.lakehouse.format.formats import load_snapshot
+from jobrunner.lakehouse.format.increments import TableIncrement
+from jobrunner.lakehouse.format.table import as_parquet
 from jobrunner.support.errors import SpecError
 
 
@@ -45,8 +45,8 @@ def _with_filter(table: TableIncrement, condition: Expression, *, may_change: bo
 
 
 def _leaves_out_files(table: TableIncrement, terms: list[Expression]) -> bool:
-    from jobrunner.data.formats.lakehouse.selection import ScannedTable  # Lazy, because they import pyarrow.
     from jobrunner.dataset.scans.filters import ExpressionFilter
+    from jobrunner.lakehouse.format.selection import ScannedTable  # Lazy, because they import pyarrow.
 
     scanned = ScannedTable(table.address, as_parquet(load_snapshot(table.address)), table.scan)
     # Statistics cannot decide a term that has a user's function, or a column that the table lacks.

@@ -22,9 +22,14 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from jobrunner.data.formats.lakehouse.formats import row_policy_of
 from jobrunner.data.formats.lazy_imports import pa, row_values
-from jobrunner.data.formats.outputs import DatabaseFormat, OutputFormat, TransactionalFormat, merge_rule_of
+from jobrunner.data.formats.outputs import (
+    DatabaseFormat,
+    OutputFormat,
+    TransactionalFormat,
+    merge_rule_of,
+    row_policy_of,
+)
 from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.expressions.tree import bindings_in

@@ -25,7 +25,7 @@ from jobrunner.support.spec.plan_values import BadRecordPolicy, InferredTypes, I
 from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.increments import TableIncrement
+    from jobrunner.lakehouse.format.increments import TableIncrement
 
 ROLES = ("map", "reduce", "combine", "partition")
 

@@ -15,11 +15,11 @@ from pyiceberg.types import LongType
 
 import jobrunner as jr
 from jobrunner.cli.commands import outputs
-from jobrunner.commit.lakehouse import compaction
-from jobrunner.commit.lakehouse.loaded_files import read_loaded_files
-from jobrunner.data.formats.lakehouse import parquet_source
-from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange, TableSnapshot
+from jobrunner.lakehouse.commit import compaction
+from jobrunner.lakehouse.commit.loaded_files import read_loaded_files
+from jobrunner.lakehouse.format import parquet_source
+from jobrunner.lakehouse.format.formats import load_snapshot
+from jobrunner.lakehouse.format.table import JobMark, JobOutcome, TableChange, TableSnapshot
 from jobrunner.support.errors import CorruptData
 from tests.support.formats.tables import KINDS, Lake, before_next_commit, in_order
 

@@ -22,7 +22,7 @@ from deltalake import DeltaTable
 from pyiceberg import manifest
 
 import jobrunner as jr
-from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.lakehouse.format.formats import load_snapshot
 from jobrunner.protocol.run_report import as_repeat
 from jobrunner.support.errors import JobrunnerError
 from tests.contract.connectors.test_table_reading import add_deletes, append, column, delta_by_hand

@@ -26,9 +26,9 @@ from pyiceberg.types import IcebergType, LongType, StringType
 import jobrunner as jr
 from jobrunner import Delta, ReadContext, SpecError, compact, open_output
 from jobrunner.commit.registry import committer_at
-from jobrunner.data.formats.lakehouse.scan import make_scan, pack_deletions, read_scan, stored_as
-from jobrunner.data.formats.lakehouse.scan_file import ScanFile
 from jobrunner.data.formats.readers import open_split
+from jobrunner.lakehouse.format.scan import make_scan, pack_deletions, read_scan, stored_as
+from jobrunner.lakehouse.format.scan_file import ScanFile
 from jobrunner.support.errors import BadInput
 from tests.support.formats.format_io import hide_last_page
 from tests.support.formats.tables import KINDS, Lake, before_next_commit, in_order

@@ -11,10 +11,10 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.submission.leftovers import clean_up_leftovers
-from jobrunner.commit.lakehouse.directory import STAGING
-from jobrunner.commit.lakehouse.maintenance import TableLocation
-from jobrunner.commit.lakehouse.protocol import COMMITS
-from jobrunner.data.formats.lakehouse.table import ADDRESS_FILE, TableAddress, recorded_address
+from jobrunner.lakehouse.commit.directory import STAGING
+from jobrunner.lakehouse.commit.maintenance import TableLocation
+from jobrunner.lakehouse.commit.protocol import COMMITS
+from jobrunner.lakehouse.format.table import ADDRESS_FILE, TableAddress, recorded_address
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings

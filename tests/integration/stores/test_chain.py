@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.lakehouse.commit.directory import open_directory
 from jobrunner.testing.local import LocalCluster
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 from tests.support.docs.documentation import ROOT, read

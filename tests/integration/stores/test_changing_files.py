@@ -16,8 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import jobrunner as jr
-from jobrunner.client.submission import fingerprints
-from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.lakehouse.commit.directory import open_directory
+from jobrunner.lakehouse.loads import fingerprints
 from jobrunner.support.errors import SpecError
 from tests.support.formats.tables import Lake
 from tests.support.programs.logrotate import rotate

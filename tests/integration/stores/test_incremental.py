@@ -17,13 +17,13 @@ import s3fs
 from msgspec.structs import replace
 
 import jobrunner as jr
-from jobrunner.client.submission import incremental
 from jobrunner.client.submission.requests import make_request
-from jobrunner.commit.lakehouse import loaded_files
-from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
-from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.lakehouse.commit import loaded_files
+from jobrunner.lakehouse.commit.directory import open_directory
+from jobrunner.lakehouse.format.formats import load_snapshot
+from jobrunner.lakehouse.loads import incremental
 from jobrunner.support.errors import CommitRefused, SpecError, TaskError
 from jobrunner.support.failpoints import NAMES
 from jobrunner.support.settings.structs import Settings

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.data.storage.temporary import new_temporary_url
+from jobrunner.lakehouse.commit.directory import open_directory
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 from tests.support.preloading.forked_python import FORKED_PYTHON

@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
-from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
-from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.outputs import writing_rows
 from jobrunner.data.formats.read_context import ReadContext
 from jobrunner.data.formats.readers import open_split
 from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.data.formats.values.row_buffer import RowBuffer
+from jobrunner.lakehouse.commit.directory import open_directory
+from jobrunner.lakehouse.format.formats import load_snapshot
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import JobrunnerError
@@ -41,7 +41,7 @@ Row = dict[str, Any]
 _PROCESSES = multiprocessing.get_context("forkserver")
 _PROCESSES.set_forkserver_preload([
     __name__, "jobrunner.connectors.delta.log", "jobrunner.connectors.iceberg.catalog",
-    "jobrunner.data.formats.lakehouse.writer", "pyiceberg.catalog.rest", "pyiceberg.catalog.sql", "s3fs",
+    "jobrunner.lakehouse.format.writer", "pyiceberg.catalog.rest", "pyiceberg.catalog.sql", "s3fs",
 ])  # fmt: skip
 
 

@@ -23,10 +23,10 @@ _NOT_STORED = (
 
 # The types that no call of msgspec names itself.
 _OTHER_TYPES = [
-    "jobrunner.commit.lakehouse.protocol:TableManifest",
-    "jobrunner.commit.lakehouse.protocol:TableRecord",
+    "jobrunner.lakehouse.commit.protocol:TableManifest",
+    "jobrunner.lakehouse.commit.protocol:TableRecord",
     "jobrunner.connectors.database.output:DatabaseOutput",
-    "jobrunner.data.formats.lakehouse.output:LakehouseOutput",
+    "jobrunner.lakehouse.format.output:LakehouseOutput",
     "jobrunner.master.group.bootstrap:BootstrapRecord",
     "jobrunner.protocol.rpc.tokens:Grant",
     "jobrunner.support.settings.structs:Settings",

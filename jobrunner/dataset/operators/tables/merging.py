@@ -35,17 +35,6 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, ColumnTypeError, is_ordered_categorical
-from jobrunner.data.formats.lakehouse.formats import planned_output
-from jobrunner.data.formats.lakehouse.merging import (
-    INTERVALS_MAX,
-    TableFiles,
-    has_intervals,
-    ordered_bytes,
-    union_of_ranges,
-)
-from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, without_rows
-from jobrunner.data.formats.lakehouse.scan_file import ScanFile
-from jobrunner.data.formats.lakehouse.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.outputs import part_sink
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
@@ -72,6 +61,17 @@ from jobrunner.dataset.operators.tables.keys import SortKey, comparable, group_s
 from jobrunner.dataset.operators.tables.sorting import sorted_batches
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX
 from jobrunner.engine.functions.context import StoredBatches, dismiss, fail_provisionally, task
+from jobrunner.lakehouse.format.formats import planned_output
+from jobrunner.lakehouse.format.merging import (
+    INTERVALS_MAX,
+    TableFiles,
+    has_intervals,
+    ordered_bytes,
+    union_of_ranges,
+)
+from jobrunner.lakehouse.format.scan import SnapshotScan, read_scan, without_rows
+from jobrunner.lakehouse.format.scan_file import ScanFile
+from jobrunner.lakehouse.format.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.protocol.values import FOOTPRINT
 from jobrunner.support.error_text import similar_name
 from jobrunner.support.errors import NonRetryableError

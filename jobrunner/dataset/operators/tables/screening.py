@@ -15,7 +15,6 @@ from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import batch_of
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import ColumnTypeError, field_error
-from jobrunner.data.formats.lakehouse.formats import planned_output
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.outputs import part_sink
 from jobrunner.data.formats.values.known_columns import KnownColumns
@@ -28,6 +27,7 @@ from jobrunner.dataset.operators.tables.batches import columns_of
 from jobrunner.dataset.operators.tables.columns import shown_row
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.cursor import CursorMark
+from jobrunner.lakehouse.format.formats import planned_output
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 

@@ -14,6 +14,7 @@ from jobrunner.support.spec.error_policy import ErrorPolicy
 
 def first_path(cls: type) -> str:
     module = getattr(sys.modules[cls.__module__], "FIRST_MODULE", cls.__module__)
+    module = module.replace("jobrunner.lakehouse.format.", "jobrunner.data.formats.lakehouse.")
     return f"{module}.{cls.__qualname__}"
 
 

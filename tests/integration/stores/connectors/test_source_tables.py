@@ -11,8 +11,8 @@ from deltalake import DeltaTable, write_deltalake
 from msgspec.structs import replace
 
 import jobrunner as jr
-from jobrunner.client.submission.incremental import with_new_files
 from jobrunner.client.submission.requests import make_request
+from jobrunner.lakehouse.loads.incremental import with_new_files
 from jobrunner.support.errors import CommitRefused, SpecError
 from jobrunner.support.settings.structs import Settings
 from tests.support.formats.tables import KINDS, Lake, TableWrite, before_next_commit

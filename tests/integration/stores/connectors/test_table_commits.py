@@ -24,8 +24,8 @@ from jobrunner.commit.committer import retract_job
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
 from jobrunner.connectors.iceberg import catalog as iceberg_catalog
-from jobrunner.data.formats.lakehouse.formats import open_table
-from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange
+from jobrunner.lakehouse.format.formats import open_table
+from jobrunner.lakehouse.format.table import JobMark, JobOutcome, TableChange
 from jobrunner.protocol.run_report import RunReport, as_repeat
 from jobrunner.support.errors import CommitRefused, CorruptData, RequestRefused, StagingGone, StorageFailed
 from jobrunner.support.failpoints import NAMES

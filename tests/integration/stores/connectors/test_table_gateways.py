@@ -23,8 +23,8 @@ import jobrunner as jr
 from jobrunner.commit.registry import committer_at
 from jobrunner.connectors.delta import log as delta_log
 from jobrunner.connectors.iceberg import catalog_requests
-from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.storage import retries
+from jobrunner.lakehouse.format.formats import load_snapshot
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.failpoints import NAMES

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.commit.lakehouse.maintenance import TableLocation
+from jobrunner.lakehouse.commit.maintenance import TableLocation
 from tests.integration.stores.connectors.test_table_commits import lake  # noqa: F401 - a fixture
 from tests.support.formats.tables import Lake, Process
 

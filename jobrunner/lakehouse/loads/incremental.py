@@ -1,0 +1,338 @@
+"""Selection of the files that incremental sources read: the files not yet loaded into the output table.
+
+    list the sources ─► drop the files that the table has loaded ─► apply the query's filters ─► NewFiles
+
+Each source is listed here and nowhere else, so the job reads exactly the files that it records. The *record* is the
+table's list of loaded files. It is stored in files called *segments*, and is checked again at commit time (see
+`lakehouse/commit/loaded_files.py`).
+"""
+
+import logging
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import combinations
+from typing import cast
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.client.submission.idle_runs import IdleRun
+from jobrunner.client.submission.input_check import check_directories
+from jobrunner.client.submission.output_choice import checked_as_load
+from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.data.formats.binary.whole_files import Files
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource, unwrapped
+from jobrunner.data.formats.source_kinds import listing_options
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.globs import ListingOptions
+from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
+from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory
+from jobrunner.engine.graph.stages import JobGraph, Source, per_run_error
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.lakehouse.commit.directory import open_directory
+from jobrunner.lakehouse.commit.discovery import location_of
+from jobrunner.lakehouse.commit.loaded_files import (
+    FileEntries,
+    LoadedFiles,
+    delete_unused_segments,
+    encode_files,
+    file_key,
+    read_loaded_files,
+    update_record,
+)
+from jobrunner.lakehouse.commit.protocol import TableJob
+from jobrunner.lakehouse.format.formats import LakehouseFormat, planned_snapshot
+from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
+from jobrunner.lakehouse.format.parquet_source import ParquetTableSource
+from jobrunner.lakehouse.format.table import JobOutcome, TableAddress, TableSnapshot, as_parquet, table_errors
+from jobrunner.lakehouse.loads.file_changes import SHOWN_FILES_MAX, FileChanges, parents
+from jobrunner.lakehouse.loads.source_tables import find_increments, positions_to_record
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.protocol.run_report import RunOutcome, RunReport
+from jobrunner.support.error_text import first_few
+from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.job_key import text_of
+from jobrunner.support.spec.plan_values import NewFiles
+from jobrunner.support.spelling import option
+
+logger = logging.getLogger(__name__)
+
+_SUPPORTED_MODES = ("append", "merge", "overwrite")
+_CHOICES = (
+    'on_changed="skip" (--on-changed skip) ignores changed input, and so loses any new rows in it; on_changed="load" '
+    "takes it as new, and so doubles the rows that were loaded before, unless the load merges by key; one run with "
+    'mode="overwrite" rebuilds the table, and so loses the rows of deleted files and of other jobs; if a file is '
+    "still being written, leave it out of the input's pattern"
+)
+_RELOAD = 'to load them again, run this job once with mode="overwrite", which drops the rows of deleted input files'
+_WILDCARD = re.compile(r"[*?\[]")
+
+
+class _ListingArguments(msgspec.Struct, frozen=True):
+    """The arguments of a listing. Sources with equal arguments share one listing."""
+
+    urls: tuple[str, ...]
+    options: ListingOptions
+
+    @classmethod
+    def of(cls, source: Source) -> "_ListingArguments":
+        return cls(parse_urls("input", source.urls), listing_options(source.format))
+
+    def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
+        listing = list_inputs(self.urls, self.options, may_be_empty=True)
+        checked = check_directories(listing, refuses=settings.input.directory_checks == "fail", warns=warns)
+        return Listing(checked.files, listing.directories, missing=listing.missing, links=listing.links)
+
+    def may_overlap(self, other: "_ListingArguments") -> bool:
+        return any(a.startswith(b) or b.startswith(a) for a in self._prefixes() for b in other._prefixes())
+
+    def _prefixes(self) -> list[str]:
+        return [canonical_url(_WILDCARD.split(url)[0] or ".") for url in self.urls]
+
+
+def _check_request(request: JobRequest) -> None:
+    """Raise SpecError unless the run can record the files of its incremental sources. Does no I/O."""
+    format = request.graph.output_format
+    if not isinstance(format.open_sink(), ParquetTableSink):
+        raise SpecError(
+            f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
+            f"loaded; for a database, read all rows and write them with {option('mode', 'merge')}"
+        )
+
+    assert isinstance(format, LakehouseFormat)
+    if format.mode not in _SUPPORTED_MODES:
+        raise SpecError(
+            f"{option('incremental', True)} needs the mode append or merge, or overwrite to start again, not "
+            f"{format.mode}"
+        )
+    if request.limit:
+        raise SpecError(
+            f"{option('incremental', True)} cannot be combined with {option('limit')}, which would record files that "
+            "are not read in full"
+        )
+
+    for source, urls in zip(request.graph.sources, request.input, strict=True):
+        if source.incremental is None:
+            continue
+        opened = source.format.open_source()
+        if not isinstance(opened, FileSource | ParquetTableSource):
+            format_name = type(unwrapped(source.format)).__name__
+            raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
+        if isinstance(opened, ParquetTableSource) and opened.pinned_version is not None:
+            raise SpecError("an incremental source cannot have a fixed version or snapshot")
+        if isinstance(opened, ParquetTableSource) and source.incremental.on_changed == "load":
+            raise SpecError(
+                f"{option('on_changed', 'load')} is only for files; to load a changed table again, run this job once "
+                'with mode="overwrite"'
+            )
+        for name in filter(None, map(pipe_name, urls)):
+            raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
+
+        # Loaded files are known by their paths, so they would all be new after each edit.
+        for url in filter(is_local, urls):
+            refuse_ray_working_directory("incremental source", canonical_url(_WILDCARD.split(url)[0] or "."))
+
+    # An overwrite reads all files.
+    if request.graph.logical_plan is None and not request.options["per_run"] and format.mode != "overwrite":
+        _check_job_steps(request.graph)
+
+
+def _check_job_steps(graph: JobGraph) -> None:
+    """Raise SpecError unless a `Job`, which cannot merge, only maps new records."""
+    if graph.has_reduce:
+        raise per_run_error("the job's reduce function would see only the records of one run")
+    if not all(source.incremental for source in graph.sources):
+        raise per_run_error("the job's other inputs would be appended again in every run")
+
+
+def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
+    """Return the request with the files of its incremental sources.
+
+    Raises IdleRun (nothing to do) if none is new, and SpecError if a loaded file has changed or the record is damaged.
+    """
+    _check_request(request)
+    graph = request.graph
+    format = graph.output_format
+    assert isinstance(format, LakehouseFormat)
+    address = format.open_sink().address(request.output)
+
+    file_sources = [
+        source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)
+    ]
+    listings = _list_together(map(_ListingArguments.of, file_sources), settings)
+
+    with table_errors("write to", address):
+        snapshot = planned_snapshot(address)
+    loaded = LoadedFiles()
+    if format.mode != "overwrite":
+        loaded = read_loaded_files(address, snapshot)
+    with table_errors("read", address):
+        if snapshot and loaded.commit and as_parquet(snapshot).was_rolled_back(*loaded.commit):
+            _refuse_restored(graph, address)
+
+    changes = _compare(file_sources, listings, loaded.entries(), address)
+
+    def with_files(source: Source) -> Source:
+        if source.incremental is None:
+            return source
+        options = replace(source.incremental, earlier_loads=loaded.loads)
+        if isinstance(source.format.open_source(), ParquetTableSource):
+            tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
+            return replace(source, incremental=replace(options, tables=tables))
+        wanted = {*changes.new, *changes.changed} if options.on_changed == "load" else changes.new
+        # Links may lead to one file, which is then listed several times.
+        files = [file for file in listings[_ListingArguments.of(source)].files if file_key(file.url) in wanted]
+        return replace(source, incremental=replace(options, files=files))
+
+    graph = graph.with_sources(with_files)
+    # The rules tell source tables apart by their ids, which are known only now.
+    graph = checked_as_load(replace(request, graph=graph), settings)
+    if graph.logical_plan is not None:
+        with_types = replace(graph, inferred_types=loaded.types)
+        graph = graph.logical_plan.with_wanted_files(with_types, settings)
+
+    loaded_sources = [source for source in graph.sources if source.incremental and not source.is_for_checks]
+    # Files that are read only for data checks are not recorded as loaded.
+    if not loaded_sources:
+        return replace(request, graph=graph)
+
+    files = [file for source in loaded_sources if source.incremental for file in source.incremental.files]
+    increments = [table for source in loaded_sources if source.incremental for table in source.incremental.tables]
+    with storage_errors("input"):
+        entries = changes.entries_to_record(files)
+    new_files = replace(encode_files(entries, base=loaded.segment), tables=positions_to_record(increments))
+
+    # An overwrite must reset the record even if the source was replaced by an empty table.
+    if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
+        if snapshot is not None and loaded.segment is not None:
+            # An earlier run has stored a record.
+            _warn_if_empty(address, snapshot)
+            if new_files.tables or entries:
+                job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)
+                _record_without_rows(job, new_files)
+        raise _nothing_new(request, snapshot)
+
+    if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
+        # Empty files give no schema for a new table; a later run records them.
+        raise _nothing_new(request, snapshot)
+    return replace(request, graph=graph, new_files=new_files)
+
+
+def _refuse_restored(graph: JobGraph, address: TableAddress) -> None:
+    """Raise SpecError unless the user has chosen to do without the rows that a restore has removed."""
+    problem = f"{address} was restored, but the rows of undone runs still count as loaded; {_RELOAD}"
+    loads = (source.incremental for source in graph.sources if source.incremental and not source.is_for_checks)
+    if any(options.on_changed != "skip" for options in loads):
+        raise SpecError(f"{problem}; to go on without them, pass {option('on_changed', 'skip')} until a run commits")
+    logger.warning("%s", problem)
+
+
+def _record_without_rows(job: TableJob, new_files: NewFiles) -> None:
+    """Record renamed files and the versions of source tables, so that later runs need not find them again."""
+    try:
+        job.transact(partial(update_record, new_files), JobOutcome.COMMITTED)
+    except (CommitRefused, StorageFailed) as error:
+        logger.warning("incremental: the state of the sources was not recorded: %s", error.message)
+    delete_unused_segments(job.address, job.job)
+
+
+def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
+    """Warn if another program has emptied the table, because its record of loaded files still applies."""
+    # A load may append to a table that it cannot read.
+    with suppress(SpecError), table_errors("read", address):
+        if not as_parquet(snapshot).scan().files:
+            logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, _RELOAD)
+
+
+def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:
+    format = cast(LakehouseFormat, request.graph.output_format)
+    output = snapshot.location if snapshot else location_of(request.output, format)
+    report = RunReport(outcome=RunOutcome.NOTHING_NEW, job_id=text_of(request.key), committed_by=None, output=output)
+    if snapshot and snapshot.version >= 0:
+        report = replace(report, table_version=snapshot.version)
+    return IdleRun(request, report)
+
+
+def _has_data(source: Source) -> bool:
+    assert source.incremental is not None
+    if any(table.scan.files for table in source.incremental.tables):
+        return True
+    return isinstance(source.format, Files) or any(file.bytes for file in source.incremental.files)
+
+
+def _list_together(all_arguments: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:
+    """List the sources consistently: a file that arrives meanwhile is listed for all sources that match it, or none.
+
+    Otherwise one source would record the file, and another would never read it.
+    """
+    listings = {arguments: arguments.list_files(settings) for arguments in dict.fromkeys(all_arguments)}
+    to_relist = {earlier for earlier, later in combinations(listings, 2) if earlier.may_overlap(later)}
+    if not to_relist:
+        return listings
+    seen_urls = {file.url for listing in listings.values() for file in listing.files}
+    for arguments in to_relist:
+        relisted = arguments.list_files(settings, warns=False)
+        listings[arguments] = replace(relisted, files=tuple(file for file in relisted.files if file.url in seen_urls))
+    return listings
+
+
+def _compare(
+    sources: Sequence[Source],
+    listings: Mapping[_ListingArguments, Listing],
+    entries: FileEntries,
+    address: TableAddress,
+) -> FileChanges:
+    """Compare the listings with the record. Raises SpecError for changed input, unless its sources allow it."""
+    source_files = [(source, listings[_ListingArguments.of(source)].files) for source in sources]
+    header_lines = {
+        file.url: lines for source, files in source_files if (lines := _header_lines(source)) for file in files
+    }
+    with storage_errors("input"):
+        changes = FileChanges(list(listings.values()), entries, header_lines=header_lines)
+    for listing in listings.values():
+        _check_missing_paths(listing, entries)
+    if not changes.changed:
+        return changes
+
+    skipped = dict[str, str]()
+    for source, files in source_files:
+        assert source.incremental is not None
+        keys = (file_key(file.url) for file in files)
+        changed = {key: changes.changed[key] for key in keys if key in changes.changed}
+        if changed and source.incremental.on_changed == "fail":
+            raise SpecError(f"input: {_describe(changed, entries, address)}; {_CHOICES}")
+        if source.incremental.on_changed == "skip":
+            skipped |= changed
+    if skipped:
+        logger.warning("input: %s; changed files are skipped", _describe(skipped, entries, address))
+    return changes
+
+
+def _header_lines(source: Source) -> int:
+    format = unwrapped(source.format)
+    if not isinstance(format, Csv):
+        return 0
+    return format.skip_rows + format.open_source().has_header
+
+
+def _check_missing_paths(listing: Listing, entries: FileEntries) -> None:
+    """Raise SpecError for a missing path, unless files were loaded from it."""
+    if not listing.missing:
+        return
+    loaded_paths = {*entries, *(link for version in entries.values() if version for link in version.links)}
+    loaded_paths |= {directory for path in loaded_paths for directory in parents(path)}
+    unknown = [url for url in listing.missing if loaded_paths.isdisjoint([file_key(url), *listing.links.get(url, ())])]
+    refuse_inputs(sorted(listing.missing[url] for url in unknown))
+
+
+def _describe(changed: Mapping[str, str], entries: FileEntries, address: TableAddress) -> str:
+    first, *others = sorted(changed)
+    problem = "has changed since it was loaded into" if entries.get(first) else "is changed input for"
+    text = f"{first} {problem} {address} ({changed[first]})"
+    if not others:
+        return text
+    return f"{text}; also changed: {first_few(others, SHOWN_FILES_MAX)}"
