@@ -114,9 +114,7 @@ class _TextLinesSource(LineSource):
 
 
 class _TextReader(BatchReader):
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, format: TextLines) -> None:
-        super().__init__(stream, byte_range)
-        self._format = format
+    _format: TextLines
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         if self._format.delimiter:

@@ -107,7 +107,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
 
 class _SequenceSink(PartSink):
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        return f"spark.sparkContext.sequenceFile('{parts}')"
+        return f"spark.sparkContext.sequenceFile({parts!r})"
 
 
 class SequenceHeader(msgspec.Struct, frozen=True):

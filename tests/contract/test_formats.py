@@ -128,7 +128,7 @@ def test_long_quoted_field_is_read(tmp_path: Path) -> None:
 def test_short_row_error_reports_position(tmp_path: Path) -> None:
     """A bare `list index out of range` is useless for a gigabyte file."""
     (tmp_path / "x").write_text("1;2\n\n3\n")
-    with pytest.raises(BadInput, match="the line at byte 5: 1 field, expected 2"):
+    with pytest.raises(BadInput, match="at byte 5: 1 field, expected 2"):
         read(tmp_path / "x", Csv(names=("a", "b"), delimiter=";"))
 
 
@@ -138,7 +138,7 @@ def test_json_lines_are_parsed_as_values(tmp_path: Path) -> None:
     path.write_text('{"a": 1}\n\n{"a": 2}\n')
     assert read(path, JsonLines(), [3, 11]) == ([{"a": 1}, {"a": 2}], [{"a": 1}, {"a": 2}])
     path.write_text('{"a": 1}\n1, 2\n')
-    with pytest.raises(BadInput, match="the line at byte 9"):
+    with pytest.raises(BadInput, match="at byte 9"):
         read(path, JsonLines())
 
 
@@ -409,5 +409,5 @@ def test_header_longer_than_block_is_read(tmp_path: Path) -> None:
 def test_invalid_number_error_reports_position(tmp_path: Path) -> None:
     """Arrow's own error names the column, but neither the row nor the file."""
     (tmp_path / "x").write_text("a,b\n1,2\n3,\u0436\n")
-    with pytest.raises(BadInput, match=r"x: the line at byte 8: column b: 'ж' is not a valid int64"):
+    with pytest.raises(BadInput, match=r"x, line 3 at byte 8: column b: 'ж' is not a valid int64"):
         read(tmp_path / "x", Csv(types={"b": "int64"}))

@@ -4,6 +4,7 @@ Results go to stdout. Progress and anything printed by the job's functions go to
 """
 
 import contextlib
+import glob
 import sys
 from itertools import groupby
 
@@ -24,7 +25,7 @@ def make_display() -> "contextlib.AbstractContextManager[LiveDisplay | PlainDisp
 def reading_hint(url: str, format: OutputFormat) -> str:
     """Return an expression that reads the main output at `url` with another program, or ""."""
     # The glob excludes _SUCCESS.
-    if not (hint := part_sink(format).reading_hint(f"{url}/part-*", has_rows=False)):
+    if not (hint := part_sink(format).reading_hint(f"{glob.escape(url)}/part-*", has_rows=False)):
         return ""
     from jobrunner.commit.reader import manifest_of, open_output
 
@@ -33,7 +34,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     except JobrunnerError:
         # The output may be readable only from the workers.
         return hint
-    parts = url
+    parts = glob.escape(url)
     if len(manifest_of(output).outputs) > 1:
         parts += "/main"
     parts += "/*" * len(format.partitioning()) + "/part-*"

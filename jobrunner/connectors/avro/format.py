@@ -146,7 +146,7 @@ class AvroSink(PartSink, NeedsExtra):
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.format.partition_by:
             return ""
-        return f"spark.read.format('avro').load('{parts}')"
+        return f"spark.read.format('avro').load({parts!r})"
 
 
 class AvroSource(ColumnarSource):

@@ -79,6 +79,9 @@ if TYPE_CHECKING:
 # The number of fields in a struct is limited, because the masters store the schema.
 FIELDS_MAX = 4_000
 
+# Arrow cannot read a Parquet file with lists that are nested much more deeply.
+NESTING_MAX = 48
+
 # Up to this many fields, one pass for each is the fastest way to transpose rows.
 _FEW_FIELDS = 3
 
@@ -349,6 +352,10 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
         raise field_error(path, UNDECODABLE_TEXT) from error
     except (pa.ArrowException, OverflowError) as error:
         raise field_error(path, error) from error
+    except RecursionError:
+        raise _nesting_error(path) from None
+    if column.type.num_fields and _depth_of(column.type) > NESTING_MAX + (not path):
+        raise _nesting_error(path)
 
     if valid is not None:
         if is_struct_with_union(column.type):
@@ -360,6 +367,15 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     if target is None:
         return column
     return conform(column, target, path)
+
+
+def _depth_of(data_type: pa.DataType) -> int:
+    return max((1 + _depth_of(data_type.field(number).type) for number in range(data_type.num_fields)), default=0)
+
+
+def _nesting_error(path: str) -> ColumnTypeError:
+    reason = f"more than {NESTING_MAX} levels of nesting; store such a value as JSON text, or use write_json"
+    return field_error(path.partition(".")[0], reason)
 
 
 def is_struct_with_union(data_type: pa.DataType) -> bool:

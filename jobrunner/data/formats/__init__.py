@@ -1,7 +1,7 @@
 """Input and output formats: conversion between bytes and records. `storage` provides the bytes.
 
 inputs, outputs    the public interfaces. An input format gets a `read_context`, and may return a `record_reader`
-file_checks        the submitter's look at input files
+file_checks        the submitter's look at input files; `column_names` compares their columns
 readers            the reading of a split in a task; `dict_rows` turns its columns into rows
 source_kinds       what the planner knows about some built-in sources
 scans              the filters that a source receives

@@ -5,7 +5,7 @@ readers, failed calls ──► BadRecords ──► counts for the job's report
 
 import math
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import groupby, islice, repeat
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.detection import escape_surrogates, open_text
+from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
-from jobrunner.data.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
-from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.formats.textual.lines import SKIPPED_CHARS_MAX, line_numbers
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.ids import RecordPosition
@@ -41,9 +40,6 @@ _ENTRY_OVERHEAD_BYTES = 300
 _FIELDS_MAX = 2_000
 
 _NO_POSITION = RecordPosition("", -1)
-
-# Line numbers require a scan from the start, so they are omitted past this offset.
-_SCANNED_BYTES_MAX = 1 << 32
 
 
 class _KeptRecord(msgspec.Struct, frozen=True):
@@ -261,37 +257,3 @@ def _as_json(entry: _KeptRecord, line: int | None) -> str:
     if entry.is_cut:
         fields["is_cut"] = True
     return msgspec.json.encode(fields).decode()
-
-
-def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: str) -> Iterator[int | None]:
-    """Yield the 1-based number of the line that starts at each offset. `offsets` must be ascending.
-
-    Yields None if the format is not line-based or the offset is too large.
-    """
-    if not isinstance(format, LineFormat):
-        yield from (None for _ in offsets)
-        return
-
-    with open_input(url) as file:
-        text = open_text(file, url, encoding=format.encoding or encoding)
-        position = text.start_offset
-        line = 1
-        data = text.head
-        previous_byte = b""
-
-        for offset in offsets:
-            if not 0 <= offset <= _SCANNED_BYTES_MAX:
-                yield None
-                continue
-
-            while position < offset:
-                data = data or read_exactly(text.file, BLOCK_BYTES)
-                skipped = data[: offset - position]
-                data = data[offset - position :]
-                if not skipped:
-                    # The file was truncated; its reader will report that.
-                    break
-                line += format.open_source().count_line_ends(skipped, previous_byte)
-                position += len(skipped)
-                previous_byte = skipped[-1:]
-            yield line

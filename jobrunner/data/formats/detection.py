@@ -45,7 +45,7 @@ _COMPRESSION_MAGIC = (
 _FILES_ADVICE = 'input_format = "files" passes each file to the map function'
 UNPACK_ADVICE = f"unpack it, or {_FILES_ADVICE}"
 _BINARY_MAGIC = (  # The magic number, description and advice for each binary format.
-    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", UNPACK_ADVICE),
+    (b"PK\x03\x04", "a ZIP archive", UNPACK_ADVICE),
     (b"PK\x05\x06", "a ZIP archive", UNPACK_ADVICE),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK_ADVICE),
     (b"Rar!\x1a\x07", "a RAR archive", UNPACK_ADVICE),
@@ -66,6 +66,8 @@ _BINARY_MAGIC = (  # The magic number, description and advice for each binary fo
     (b"\xff\xd8\xff", "an image", _FILES_ADVICE),
     (b"\x7fELF", "a program", _FILES_ADVICE),
 )
+_SPREADSHEET_MEMBER = re.compile(rb"\[Content_Types\]\.xml|_rels/|docProps/|xl/|mimetypeapplication/vnd\.oasis")
+_FIRST_MEMBER_OFFSET = 30  # Where a ZIP archive has the name of its first file.
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
 _WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
 _WIDE_TEXT = re.compile(rb"\0?(?:[^\0]\0){4,}[^\0]?")  # It is valid UTF-8, so decoding would not refuse it.
@@ -107,6 +109,8 @@ def is_zip(url: str) -> bool:
 
 def detect_uncompressed(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
+    if head.startswith(b"PK\x03\x04") and _SPREADSHEET_MEMBER.match(head, _FIRST_MEMBER_OFFSET):
+        return DetectedContent(other_format=f"a spreadsheet or an office document: save it as CSV, or {_FILES_ADVICE}")
     for magic, description, advice in _BINARY_MAGIC:
         if head.startswith(magic):
             return DetectedContent(other_format=f"{description}: {advice}")

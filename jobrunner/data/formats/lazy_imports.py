@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from jobrunner.support.system.imports import LazyModule, pa, pc
 
 __all__ = [
-    "arrow", "arrow_types", "column_texts", "compression", "conversion", "inference", "json_columns",
-    "known_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
+    "arrow", "arrow_types", "column_texts", "compression", "conversion", "inference", "json_columns", "known_columns",
+    "notations", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
     "value_texts", "value_types",
 ]  # fmt: skip
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from jobrunner.data.columns import texts as column_texts
     from jobrunner.data.columns import types as arrow_types
     from jobrunner.data.formats.values import batches as value_batches
-    from jobrunner.data.formats.values import json_columns, known_columns
+    from jobrunner.data.formats.values import json_columns, known_columns, notations
     from jobrunner.data.formats.values import text_types as value_texts
     from jobrunner.data.formats.values import types as value_types
     from jobrunner.data.storage import compression
@@ -46,3 +46,4 @@ else:
     value_types = LazyModule("jobrunner.data.formats.values.types")
     compression = LazyModule("jobrunner.data.storage.compression")
     known_columns = LazyModule("jobrunner.data.formats.values.known_columns")
+    notations = LazyModule("jobrunner.data.formats.values.notations")

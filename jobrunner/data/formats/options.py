@@ -35,6 +35,7 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records becomes a record batch, so it should be long.
     checked_columns: tuple[str, ...] | None = ()  # Delta, Iceberg: the columns that `checks=` reads (None: all).
+    notations: tuple[tuple[str, str], ...] = ()  # CSV: the date format or the decimal mark of some columns.
 
 
 def hints_of(format: object) -> PlannerHints:

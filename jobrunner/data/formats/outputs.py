@@ -341,6 +341,15 @@ class PartSink(DataSink):
         return ""
 
 
+def duckdb_hint(function: str, parts: str, options: str = "") -> str:
+    """Return Python code that calls a table function of DuckDB, for `reading_hint`."""
+    return f"duckdb.sql({f'from {function}({sql_text(parts)}{options})'!r})"
+
+
+def sql_text(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
 class DerivedPartitionSink(PartSink):
     """A sink that computes partition values from fields, as by day(time). Those fields are written to the parts too."""
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from contextlib import suppress
+from functools import lru_cache
 
 import msgspec
 
@@ -52,6 +54,25 @@ BLANK_COLUMNS = b"jobrunner:blank"
 # The key in a schema's metadata for the columns that a job must not read. Its value is JSON, with the reason by name.
 UNREADABLE_COLUMNS = b"jobrunner:unreadable"
 
+# The key of a schema's metadata for the notation of some CSV columns, as JSON. See `values/notations.py`.
+NOTATIONS = b"jobrunner:notations"
+
+# The key of a schema's metadata for an `AmbiguousText` by column, as JSON.
+AMBIGUOUS_COLUMNS = b"jobrunner:ambiguous"
+
+
+class AmbiguousText(msgspec.Struct, frozen=True):
+    """A column that looks like numbers or dates, but is text."""
+
+    message: str  # Names the file, the line, the value and the option that helps.
+    has_wrong_order: bool  # If false, the column may be meant as text, or most of it has the same order either way.
+
+
+@lru_cache(maxsize=256)
+def warn_once(message: str, level: int = logging.WARNING) -> None:
+    """Log a message about an input only once, although several actions may plan the same source."""
+    logging.getLogger(__name__).log(level, "%s", message)
+
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     """What the destination table of a dataset implies about the columns of a source."""
@@ -63,6 +84,7 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
     recorded: Mapping[str, pa.DataType] = {}  # The types that earlier loads of this source have inferred.
     deciding: frozenset[str] = frozenset()  # The columns that must not be absent, since they decide which rows survive.
+    notations: Mapping[str, str] = {}  # The date formats and decimal marks that earlier loads have inferred.
 
     def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:
         """Return the destination's type if the strings fit it, or the recorded one, or `inferred`. Raises SpecError."""

@@ -284,9 +284,12 @@ def describe_format(format: Any) -> dict[str, Any]:
         options = msgspec.structs.asdict(format)
         options["schema"] = serialize_schema(options.get("schema"))
         options["_hints"] = msgspec.to_builtins(options.get("_hints"))
-        for name in ("schema", "partition_by", "max_file_bytes", "types", "_hints"):  # Omit these if empty.
+        # Omit these if empty, also because release 0.1.0 refuses an option that it does not know.
+        for name in ("schema", "partition_by", "max_file_bytes", "types", "date_format", "decimal", "_hints"):
             if not options.get(name):
                 options.pop(name, None)
+        if _NAMES_BY_CLASS_PATH[_class_path(format)] == "text" and not format.delimiter:
+            del options["delimiter"]
         if format.__struct_config__.omit_defaults:
             defaults = msgspec.structs.asdict(type(format)())
             options = {name: value for name, value in options.items() if value != defaults[name]}

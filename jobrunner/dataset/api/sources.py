@@ -73,6 +73,7 @@ def read(
 def read_text(
     urls: Urls,
     *,
+    delimiter: str = "",
     encoding: str = "",
     on_error: BadRecordPolicy | None = None,
     incremental: bool = False,
@@ -82,6 +83,7 @@ def read_text(
 
     Args:
         urls: A file, directory, glob or URL, or a list of them.
+        delimiter: The text that ends a record of several lines, such as "\n\n". Its \n also matches \r\n.
         encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
@@ -96,9 +98,8 @@ def read_text(
         >>> jr.read_text("*.txt").collect()
         ['to be', 'or not']
     """
-    return _read(
-        "read_text", urls, Text(encoding=encoding), on_error=on_error, incremental=incremental, on_changed=on_changed
-    )
+    format = Text(encoding=encoding, delimiter=delimiter)
+    return _read("read_text", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
 @public_call
@@ -109,11 +110,13 @@ def read_csv(
     delimiter: str = "",
     names: Sequence[str] = (),
     header: bool | None = None,
-    skip_rows: int = 0,
+    skip_rows: int | None = None,
     types: "Mapping[str, str | pa.DataType] | None" = None,
     include_file_paths: str | None = None,
     infer_types: bool = True,
     null_values: Sequence[str] = (),
+    date_format: str = "",
+    decimal: str = "",
     quote: str = '"',
     escape: str = "",
     multiline: bool = False,
@@ -128,14 +131,16 @@ def read_csv(
     Args:
         urls: A file, directory, glob or URL, or a list of them.
         columns: The columns to read. By default, all of them.
-        delimiter: The character between fields. By default a tab for files named *.tsv, and otherwise a comma.
+        delimiter: The character between fields. By default a comma, semicolon, tab or |, as each file shows.
         names: The column names, for files without a header.
-        header: Whether the first row is a header. By default it is, unless `names` is given.
-        skip_rows: The number of lines to skip at the start of each file, before its header.
+        header: Whether the first row is a header. By default there is one, unless `names` is given.
+        skip_rows: The number of lines before the header of each file. By default, those that are evidently a title.
         types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
         include_file_paths: The name of an additional column with the path of each row's file.
         infer_types: Infer numbers, booleans, dates and times from a sample. If False, columns without `types` are text.
         null_values: The spellings of None besides an empty field, such as ["NA"].
+        date_format: How dates are written, in the codes of `strptime`, such as "%d/%m/%Y". A time may follow a date.
+        decimal: "," reads 1.250,5 and "." reads 1,250.5. By default, both options are inferred if only one fits.
         quote: The quote character. "" disables quoting.
         escape: The character that escapes a quote, or itself, inside quotes. With `quote=""`, a backslash reads the
             text format of databases: \N is None, \n and \t are decoded, and an empty field is empty text.
@@ -156,21 +161,14 @@ def read_csv(
         >>> jr.read_csv("orders.csv", types={"zip": "string"}, on_error="skip").collect()
         [{'zip': '10115', 'cents': 5}]
     """
+    # With header=True, no title is skipped.
+    header = True if skip_rows == 0 and header is None and not names else header
     format = Csv(
-        columns=columns,
-        delimiter=delimiter,
-        names=names,
-        header=header,
-        skip_rows=skip_rows,
-        types=cast(dict[str, object], types or {}),
-        infer_types=infer_types,
-        null_values=null_values,
-        quote=quote,
-        escape=escape,
-        multiline=multiline,
-        ragged=ragged,
-        encoding=encoding,
-    )
+        columns=columns, delimiter=delimiter, names=names, header=header,
+        skip_rows=0 if skip_rows is None else skip_rows, types=cast(dict[str, object], types or {}),
+        infer_types=infer_types, null_values=null_values, date_format=date_format, decimal=decimal,
+        quote=quote, escape=escape, multiline=multiline, ragged=ragged, encoding=encoding,
+    )  # fmt: skip
     format = with_hints(format, path_column=include_file_paths)
     return _read("read_csv", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 

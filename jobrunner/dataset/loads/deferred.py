@@ -225,6 +225,11 @@ def _source_keys(root: Node) -> dict[nodes.ReadNode, list[str]]:
     return keys
 
 
+def _notations_key(key: str) -> str:
+    """Return the key under which a source's date formats and decimal marks are recorded beside its types."""
+    return f"{key} notations"
+
+
 def _digest(value: object) -> str:
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:15]
 
@@ -233,9 +238,10 @@ def _with_recorded_types(root: Node, recorded: InferredTypes) -> Node:
     keys = _source_keys(root)
 
     def change(node: nodes.ReadNode) -> nodes.ReadNode:
-        type_names = next((recorded[key] for key in keys.get(node, ()) if key in recorded), {})
-        types = {name: value_texts.named_type(type_name) for name, type_name in type_names.items()}
-        return replace(node, expected=ExpectedColumns(recorded=types)) if _infers_types(node) else node
+        key = next((key for key in keys.get(node, ()) if key in recorded), "")
+        types = {name: value_texts.named_type(type_name) for name, type_name in recorded.get(key, {}).items()}
+        expected = ExpectedColumns(recorded=types, notations=recorded.get(_notations_key(key), {}))
+        return replace(node, expected=expected) if _infers_types(node) else node
 
     return with_reads(root, change)
 
@@ -246,6 +252,9 @@ def _types_to_record(plan: ResolvedPlan) -> InferredTypes:
         if read in plan.scans and _infers_types(read):
             type_names = {name: value_texts.type_name(each) for name, each in plan.scans[read].inferred.items()}
             recorded |= {key: recorded.get(key, {}) | type_names for key in keys if type_names}
+            if notations := dict(plan.scans[read].notations):
+                recorded |= {key: recorded.get(key, {}) for key in keys}
+                recorded |= {_notations_key(key): notations for key in keys}
     return recorded
 
 

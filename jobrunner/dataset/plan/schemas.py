@@ -18,6 +18,7 @@ from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.plan.ambiguous_text import AmbiguousColumns, check_order_of, explain, passed_on
 from jobrunner.dataset.plan.graph import (
     HIDDEN_PREFIX,
     InputRole,
@@ -232,6 +233,7 @@ def _add_schemas(
     listings: Mapping[ReadNode, BackgroundCall[Listing]],
     hints: Mapping[Node, list[Expression]],
 ) -> None:
+    ambiguous: dict[Node, AmbiguousColumns] = {}
     for node in topological(plan.root):
         scan = None
         if isinstance(node, ReadNode):
@@ -247,10 +249,16 @@ def _add_schemas(
         if scan is not None:
             plan.scans[node] = scan
 
+        inputs = [ambiguous[source] for source in node.inputs]
+        ambiguous[node] = scan.ambiguous if scan else {}
         try:
             plan.row_schemas[node] = _checked_schema(plan, node)
+            if any(inputs):
+                check_order_of(node, inputs)
+                ambiguous[node] = passed_on(plan.edges(node), inputs)
         except SpecError as error:
-            raise SpecError(f"{node.call.method} at {node.call.place}: {error.message}") from None
+            message = f"{node.call.method} at {node.call.place}: {error.message}{explain(node, inputs)}"
+            raise SpecError(message) from None
 
 
 def _checked_schema(plan: ResolvedPlan, node: Node) -> RowSchema:

@@ -16,14 +16,18 @@ from jobrunner.commit.reader import NoOutput, manifest_of, open_output
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import NoCommonType, plain_schema, value_type, wider_type
+from jobrunner.data.formats.column_names import check_same_columns, normalized_name
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.options import hints_of, with_hints
 from jobrunner.data.formats.projection import NarrowedFiles
 from jobrunner.data.formats.read_context import (
+    AMBIGUOUS_COLUMNS,
     BLANK_COLUMNS,
+    NOTATIONS,
     UNREADABLE_COLUMNS,
+    AmbiguousText,
     ReadContext,
     ScanWork,
     opening_bytes,
@@ -155,6 +159,8 @@ class _FileScan(Scan):
         # Columns of the output table, which are None if no file has them.
         optional = self._expected.optional
         absent = [name for name in selected_names or sorted(optional.union(self._declared)) if name not in fields]
+        if self._files and (absent or self._expected.recorded):
+            self._check_against_earlier_loads(list(fields), absent, selected_names)
         if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
         for name in filter(self._expected.deciding.__contains__, absent):
@@ -169,6 +175,24 @@ class _FileScan(Scan):
         self.schema = pa.schema({name: fields[name] for name in selected_names or fields})
         self.metadata = metadata_of(stored)
         self._unreadable: dict[str, str] = json.loads((stored.metadata or {}).get(UNREADABLE_COLUMNS, "{}"))
+        ambiguous = json.loads((stored.metadata or {}).get(AMBIGUOUS_COLUMNS, "{}"))
+        self.ambiguous = msgspec.convert(ambiguous, dict[str, AmbiguousText])
+        self.notations = json.loads((stored.metadata or {}).get(NOTATIONS, "{}"))
+        if self.notations:
+            self._format = with_hints(format, notations=tuple(self.notations.items()))
+
+    def _check_against_earlier_loads(self, names: list[str], absent: list[str], selected: list[str]) -> None:
+        """Raise SpecError if the new files of a load spell a column differently, so that it would be None."""
+        # A user who names the new spelling knows of it.
+        known = {normalized_name(name) for name in names if name in self._declared or name in selected}
+        recorded = [name for name in self._expected.recorded if name in names or normalized_name(name) not in known]
+        earlier = [*recorded, *filter(self._expected.optional.__contains__, absent)]
+        check_same_columns(
+            [("earlier loads", earlier), (self._files[0].url, names)],
+            selected=selected,
+            declared=self._declared,
+            may_be_unrelated=not recorded or bool(known),
+        )
 
     def _inferred_types(self, fields: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
         """Return the types that are not declared, widened as if the files of earlier loads were read too."""

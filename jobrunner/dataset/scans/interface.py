@@ -11,7 +11,7 @@ import msgspec
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import FileInputFormat
-from jobrunner.data.formats.read_context import ByteRange, ReadContext, ignore_record
+from jobrunner.data.formats.read_context import AmbiguousText, ByteRange, ReadContext, ignore_record
 from jobrunner.data.formats.readers import open_range, open_split, reading_ranges
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.scans import TableSize, UnreadableSourceError
@@ -82,6 +82,8 @@ class Scan:
     metadata: Mapping[str, ColumnMetadata] = {}
     inferred: Mapping[str, pa.DataType] = {}  # The types that depend on which files were read.
     absent: Sequence[str] = ()  # The columns of the output table that no file has, and that no option declares.
+    notations: Mapping[str, str] = {}  # The date formats and decimal marks of CSV columns.
+    ambiguous: Mapping[str, AmbiguousText] = {}
     unopened_files = 0  # Files that the hints of `open_scan` have ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:

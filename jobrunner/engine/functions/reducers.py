@@ -151,10 +151,7 @@ def _check_numbers(reducer: Aggregate, value_type: "pa.DataType", *, allows_bool
     if family in arrow_types.NUMBERS or pa.types.is_null(value_type) or (allows_bools and value_type == pa.bool_()):
         return
 
-    fix = "cast() it"
-    if family is arrow_types.Family.TEXT and isinstance(reducer.field, str):
-        fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
-    raise TypeError(f"needs numbers, and cannot take values of the type {value_type}; {fix}")
+    raise TypeError(f"needs numbers, and cannot take values of the type {value_type}; cast() it")
 
 
 def _as_addend(value: Any) -> Any:

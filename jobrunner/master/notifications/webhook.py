@@ -73,7 +73,8 @@ def summary_line(notification: Notification, status: JobStatus) -> str:
     verb = "runs" if notification.event == "running" else notification.event
     text = f"{status.name} {verb} after {seconds:.1f} s"
     if status.error is not None:
-        return f"{text}: {status.error.message[:_TEXT_MAX]}"
+        # A message may quote a record, and chat tools obey markup such as <!channel> in it.
+        return f"{text} ({status.error.kind})"
     return text
 
 

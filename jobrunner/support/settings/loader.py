@@ -136,7 +136,7 @@ def _validate_in_child(sources: list[SettingsSource]) -> Settings:
 
 def _read_text(file: Path) -> str:
     try:
-        return file.read_text("utf-8")
+        return file.read_text("utf-8-sig")
     except OSError as error:
         raise SpecError(f"{file}: cannot be read: {error.strerror or error}") from error
     except UnicodeDecodeError as error:

@@ -16,7 +16,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.connectors.database.writing import postgresql_values
 from jobrunner.connectors.database.writing.parts import TargetColumn
-from jobrunner.data.formats.textual import csv_schema
+from jobrunner.data.formats.textual import csv_sampling
 from jobrunner.data.formats.values.text_types import parse_texts
 from tests.support.formats.scans import scan_of, table_of
 
@@ -135,7 +135,7 @@ def test_csv_round_trip(names):
 def test_blank_column_is_text_if_only_sampled(monkeypatch):
     Path("a.csv").write_text("a,b\n" + "1234567890,\n" * 60_000)
     assert jr.read_csv("a.csv").schema.types == [pa.int64(), pa.null()]
-    monkeypatch.setattr(csv_schema, "SAMPLE_BYTES", 1)
+    monkeypatch.setattr(csv_sampling, "SAMPLE_BYTES", 1)
     assert jr.read_csv("a.csv").schema.types == [pa.int64(), pa.string()]
 
 

@@ -36,7 +36,7 @@ def test_operation_agrees_with_polars(operation):
         ("ds.order_by('v')", "sort(key)"),
         ("ds.sort('k', 'v')", "put them in one list"),
         ("ds.sort(c('v').desc())", "descending=True"),
-        ("ds.aggregate(mean=jr.Mean('k')).schema", 'null_values=["NA"]'),
+        ("ds.aggregate(mean=jr.Mean('k')).schema", "cast() it"),
         ("other.join(ds, on='name').schema", "only 'k', 'v'; name its key with right_on="),
         ("c('v').dt.tz_convert", "use convert_time_zone()"),
         ("ds.with_column", "with_columns("),

@@ -103,8 +103,8 @@ class ArrowSink(ColumnarSink):
 
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.format.partition_by:
-            return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
-        return f"polars.read_ipc('{parts}')"
+            return f"polars.scan_ipc({parts!r}, hive_partitioning=True)"
+        return f"polars.read_ipc({parts!r})"
 
     def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "ipc"

@@ -10,6 +10,7 @@ from typing import Any, BinaryIO, ClassVar, cast
 
 import msgspec
 
+from jobrunner.data.formats.column_names import check_same_columns
 from jobrunner.data.formats.column_options import with_stored_columns
 from jobrunner.data.formats.detection import HEAD_BYTES
 from jobrunner.data.formats.dict_rows import RowConversionError, repeated_name, rows_of
@@ -62,12 +63,14 @@ class ColumnFormat(SeekingFormat):
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         from jobrunner.data.formats.tabular.widening import unified_schema
 
-        def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
+        def columns_of(file: InputFile) -> tuple[str, Sequence[str], pa.Schema]:
             with io.BufferedReader(cast(io.RawIOBase, open_input(file))) as stream:
                 reader = self.open_source().read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
-                return file.url, reader.schema()
+                return file.url, *reader.names_and_schema()
 
-        return unified_schema(map_files(schema_of, [file for file in files if file.bytes]))
+        columns = list(map_files(columns_of, [file for file in files if file.bytes]))
+        check_same_columns(((url, names) for url, names, _ in columns), selected=self.columns)
+        return unified_schema((url, schema) for url, _, schema in columns)
 
     def with_columns(self, schema: pa.Schema) -> FileInputFormat:
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
@@ -265,10 +268,11 @@ class ColumnarReader(RecordReader):
         """Yield the record batches of the byte range, with at most `rows` rows each."""
         raise NotImplementedError
 
-    def schema(self) -> pa.Schema:
-        """Return the schema of the file's selected columns, with the types that are yielded. Raises BadInput."""
+    def names_and_schema(self) -> tuple[Sequence[str], pa.Schema]:
+        """Return the names of all columns, and the selected ones with the types that are yielded. Raises BadInput."""
         with self._data_errors():
-            return self._source.selected_schema(self.file, *self._stored_columns())
+            stored, undecoded = self._stored_columns()
+            return stored.names, self._source.selected_schema(self.file, stored, undecoded)
 
     def _stored_columns(self) -> tuple[pa.Schema, Mapping[str, str]]:
         """Return the schema of all columns as `_read` yields them, and the type names of undecodable columns."""

@@ -25,6 +25,7 @@ from jobrunner.data.formats.outputs import (
     ReadBatches,
     RecordWriter,
     RowWriter,
+    duckdb_hint,
     refuse_input_options,
 )
 from jobrunner.data.formats.read_context import ByteRange, ReadContext, planning_of, record_index_range
@@ -139,8 +140,8 @@ class ParquetSink(ColumnarSink):
 
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         options = ", hive_partitioning=True" if self.format.partition_by else ""
-        polars = f"polars.read_parquet('{parts}'{options})"
-        return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
+        polars = f"polars.read_parquet({parts!r}{options})"
+        return f"{duckdb_hint('read_parquet', parts)} or {polars}"
 
     def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "parquet"

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from jobrunner.data.columns.types import UNITS
+from jobrunner.data.formats.column_names import check_same_columns
 from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
@@ -233,16 +234,19 @@ class Footers:
         self._columns.clear()
         cached_bytes = 0
         previous_types = None
+        stored_names = []
         for file, footer in zip(files, self.for_files(files), strict=True):
             types = types_of(footer.source)
             if types is not previous_types:
                 schema = self._format.open_source().selected_schema(file, types.schema, types.undecoded)
                 previous_types = types
+                stored_names.append((file.url, types.schema.names))
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
             cached_bytes += footer.metadata.serialized_size
             if cached_bytes <= _CACHED_BYTES_MAX:
                 self._cache[file] = footer
+        check_same_columns(stored_names, selected=self._format.columns)
 
     def unified_schema(self) -> pa.Schema:
         """Return one schema for all files. Raises SpecError if the types of a column conflict."""

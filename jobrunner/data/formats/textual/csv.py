@@ -1,6 +1,7 @@
 """CSV: dicts or record batches on input, and one line per row or pair on output.
 
-`csv_reader.py` parses files, and `csv_schema.py` finds their columns and types in the submitter.
+`csv_layout.py` finds the delimiter and the header of a file, `csv_rows.py` and `csv_reader.py` parse it,
+and `csv_schema.py` finds their columns and types in the submitter.
 """
 
 from __future__ import annotations
@@ -26,11 +27,14 @@ from jobrunner.data.formats.outputs import (
     RowTextEncoder,
     RowWriter,
     StoredPart,
+    duckdb_hint,
     refuse_durations,
     refuse_input_options,
+    sql_text,
 )
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
 from jobrunner.data.formats.record_reader import RecordReader
+from jobrunner.data.formats.textual.csv_layout import DELIMITERS, VALUE
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import CsvBatchReader, CsvReader
 from jobrunner.data.formats.textual.csv_schema import check_columns, infer_schema, refuse_inference
@@ -66,7 +70,7 @@ class Csv(CsvOptions, frozen=True):
 
     Args:
         columns: The columns to read. By default, all. A column that a file lacks is None.
-        delimiter: By default, a tab for input files named *.tsv, and otherwise a comma.
+        delimiter: By default, a comma for output, and for input a comma, semicolon, tab or |, as each file shows.
         types: A pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
         quote: The quote character. "" disables quoting.
         escape: The character that escapes a quote, or itself, inside quotes. With `quote=""`, a backslash reads the
@@ -81,7 +85,9 @@ class Csv(CsvOptions, frozen=True):
         null_values: Spellings of None, such as ["NA"]. An empty field is None too, but in a text column only if the
             field has no quotes and types are inferred.
         infer_types: Unless false, a dataset infers undeclared types from a sample. A `Job` reads such columns as text.
-        skip_rows: The number of lines to skip at the start of each file, before its header.
+        skip_rows: The lines to skip before the header of each file. With 0, a title is skipped unless `header` is set.
+        date_format: How dates are written, in the codes of `strptime`, such as "%d/%m/%Y". A time may follow a date.
+        decimal: "," reads 1.250,5 and "." reads 1,250.5. Both apply to columns that have or infer a type.
 
     Raises:
         SpecError: If an option is invalid.
@@ -168,15 +174,12 @@ class CsvSink(PartSink):
 
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         header = str(has_rows and self.format.header is not False).lower()
-        duckdb = f"""duckdb.sql("from read_csv('{parts}', header={header}{self._delimiter_argument("delim")})")"""
+        delimiter = f", delim={sql_text(self.delimiter)}" if self.delimiter != "," else ""
+        duckdb = duckdb_hint("read_csv", parts, f", header={header}{delimiter}")
         if has_rows:
             return duckdb
-        return f"{duckdb} or polars.read_csv('{parts}', has_header=False{self._delimiter_argument('separator')})"
-
-    def _delimiter_argument(self, name: str) -> str:
-        if self.delimiter == ",":
-            return ""
-        return f", {name}={self.delimiter!r}"
+        separator = f", separator={self.delimiter!r}" if self.delimiter != "," else ""
+        return f"{duckdb} or polars.read_csv({parts!r}, has_header=False{separator})"
 
     @property
     def delimiter(self) -> str:
@@ -277,7 +280,14 @@ class CsvRowWriter(RowWriter):
         self._stream = stream
         self._delimiter = delimiter
         if header:
-            self._write([arrow.text_column([name]) for name in header])
+            self._stream.write(encode_text(delimiter.join(map(self._quoted_name, header)) + "\n"))
+
+    def _quoted_name(self, name: str) -> str:
+        """Quote a name as a value is, and also if a reader would otherwise trim it, or doubt that it is a name."""
+        is_plain = name == name.strip() and set(name).isdisjoint(f'{DELIMITERS}{self._delimiter}"\r\n')
+        if is_plain and name not in ("", "\\.") and not VALUE.fullmatch(name):
+            return name
+        return '"' + name.replace('"', '""') + '"'
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         for start in range(0, len(batch), _ROWS_PER_WRITE):
@@ -285,7 +295,9 @@ class CsvRowWriter(RowWriter):
 
     def _write(self, columns: list[pa.Array]) -> None:
         empty, newline, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
-        fields = [pc.coalesce(self._quoted(column), empty) for column in columns]
+        # A reader could take any of these for the delimiter of a file that has none.
+        special = self._delimiter + DELIMITERS * (len(columns) == 1)
+        fields = [pc.coalesce(self._quoted(column, special), empty) for column in columns]
         if len(fields) == 1:
             # Before version 18, PostgreSQL silently stops loading at a line with only these two characters.
             is_end_marker = pc.equal(fields[0], arrow.text_scalar("\\."))
@@ -293,11 +305,11 @@ class CsvRowWriter(RowWriter):
         lines = pc.binary_join_element_wise(*fields, delimiter)
         write_lines(self._stream, pc.binary_join_element_wise(lines, empty, newline))
 
-    def _quoted(self, column: pa.Array) -> pa.Array:
+    def _quoted(self, column: pa.Array, delimiters: str) -> pa.Array:
         contents, offsets = arrow.binary_contents(column)
         data = contents.tobytes()
         is_special = offsets[1:] == offsets[:-1]
-        for code in filter(data.__contains__, [*b'"\r\n', ord(self._delimiter)]):
+        for code in filter(data.__contains__, b'"\r\n' + delimiters.encode()):
             is_special[np.searchsorted(offsets, np.flatnonzero(contents == code), side="right") - 1] = True
 
         needs_quotes = arrow.array_of(is_special, pa.bool_(), arrow.validity(column))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, date, datetime, time
 from functools import partial
 from typing import Any, Literal, Self
 
@@ -12,7 +14,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
-from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.lazy_imports import notations, pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
@@ -27,11 +29,20 @@ from jobrunner.support.spec.plan_values import InputFile
 _TSV = re.compile(r"\.tsv(\.(gz|bgz|bz2|xz|zst|lz4|snappy|deflate|zip))?$", re.IGNORECASE)
 
 
+def _has_whole_date(format: str) -> bool:
+    day = date(2031, 12, 25)
+    with suppress(ValueError, re.error):
+        return datetime.strptime(datetime.combine(day, time(), UTC).strftime(format), format).date() == day
+    return False
+
+
 class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
     names: Sequence[str] = ()
     null_values: Sequence[str] = ()
     infer_types: bool | None = None
     skip_rows: int = 0
+    date_format: str = ""
+    decimal: str = ""
 
 
 class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
@@ -64,6 +75,9 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
             if not isinstance(getattr(self, option), bool | None):
                 raise SpecError(f"{option}= must be True or False, not {getattr(self, option)!r:.200}")
         check_choice("ragged", self.ragged, ("fail", "fill"))
+        check_choice("decimal", self.decimal or ".", (".", ","))
+        if self.date_format and not (isinstance(self.date_format, str) and _has_whole_date(self.date_format)):
+            raise SpecError(f"date_format= needs a day, a month and a year, as in '%d/%m/%Y', not {self.date_format!r}")
 
     def with_columns(self, schema: pa.Schema) -> Self:
         typed_columns = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
@@ -91,6 +105,11 @@ class CsvSource(ColumnOptionSource, LineSource):
         if not self.format.delimiter and _TSV.search(file.link or file.url):
             return "\t"
         return self.format.delimiter or ","
+
+    def notation_of(self, data_type: pa.DataType) -> str:
+        """Return the option `decimal` or `date_format`, if it applies to values of this type."""
+        stated = filter(None, (self.format.date_format, self.format.decimal))
+        return next((notation for notation in stated if notations.suits(notation, data_type)), "")
 
     @property
     def may_quote_newlines(self) -> bool:

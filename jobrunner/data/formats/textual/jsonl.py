@@ -9,18 +9,21 @@ from __future__ import annotations
 import json
 import re
 import sys
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import chain, islice, pairwise, repeat
-from typing import Any, BinaryIO, TypedDict, TypeVar, cast
+from typing import Any, BinaryIO, TypedDict, cast
 
 import msgspec
 from msgspec.structs import force_setattr
 
+from jobrunner.data.formats.column_names import check_same_columns
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
-from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content
+from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content, open_text
 from jobrunner.data.formats.dict_rows import rows_of
+from jobrunner.data.formats.file_checks import map_files, sample_of
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
 from jobrunner.data.formats.lazy_imports import (
     arrow,
@@ -45,6 +48,7 @@ from jobrunner.data.formats.outputs import (
     RowTextEncoder,
     RowWriter,
     StoredPart,
+    duckdb_hint,
     refuse_durations,
     refuse_input_options,
 )
@@ -69,12 +73,13 @@ from jobrunner.data.formats.textual.lines import (
     LineFormat,
     LineReader,
     LineSource,
+    line_starts,
     split_lines,
 )
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.formats.used_paths import PathStep, UsedPath
-from jobrunner.data.storage.filesystem import read_exactly
+from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
@@ -83,11 +88,12 @@ from jobrunner.support.spec.plan_values import InputFile
 from jobrunner.support.system.fallback_time import fallback_time
 from jobrunner.support.system.gc_pause import gc_paused
 
-T = TypeVar("T")
-
 _NUMBER_CLASSES = {"float64": float, "int64": int}
 _encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
+
+_ERROR_BYTE = re.compile(r"\(byte (\d+)\)")
+_TOO_DEEP = "it is nested more deeply than Python's recursion limit allows; read such lines with read_text"
 
 # A float represents every integer up to this one exactly.
 _FLOAT_INTEGER_MAX = 1 << 53
@@ -97,6 +103,10 @@ _SPECIAL_CHARACTER = re.compile(r'[."\\\x00-\x1f]')
 
 # A reader decodes this much whole to learn the field names, so it does not prune a smaller input.
 _SAMPLE_BYTES = LIST_BYTES // 2
+
+# The submitter compares the fields of files by this much of each.
+_FIRST_OBJECTS_BYTES = 1 << 15
+_FIRST_OBJECTS_MAX = 8
 
 
 class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
@@ -157,6 +167,24 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         content = detect_content(head, file.url, encoding=self.encoding)
         return content.is_splittable and not is_document(head[content.bom_bytes :], file.link or file.url)
 
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        unsplittable = super().check_files(files, context)
+        if len(files) > 1 and not overrides(self, "read"):
+            # The task that reads a file reports these.
+            with suppress(TaskError, PermissionError):
+                self._check_same_fields(sample_of([file for file in files if file.bytes]), context)
+        return unsplittable
+
+    def _check_same_fields(self, files: Sequence[InputFile], context: ReadContext) -> None:
+        """Raise SpecError if the first records of the files disagree about the names of their fields."""
+        used = self.columns or self._hints.used_fields or ()
+        # For a function, names may be data, and files may be unrelated. Then only those of all records count.
+        combine = set.union if used else set.intersection
+        objects = map_files(partial(_first_objects, encoding=self.encoding or context.encoding), files)
+        names = (sorted(combine(*map(set, some))) if some else [] for some in objects)
+        urls = (file.url for file in files)
+        check_same_columns(zip(urls, names, strict=True), selected=used, declared=self.types, may_be_unrelated=not used)
+
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         if self.open_source().has_schema:
             return TypedJsonReader(stream, byte_range, self)
@@ -182,6 +210,20 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
 
     def open_source(self) -> JsonSource:
         return JsonSource(self) if overrides(self, "read", "table_schema") else BuiltInJsonSource(self)
+
+
+def _first_objects(file: InputFile, *, encoding: str) -> list[dict[str, Any]]:
+    """Return the objects at the start of a file, whether they are in lines, indented or in an array."""
+    with open_input(file) as stream:
+        text = open_text(stream, file.url, encoding=encoding)
+        head, _ = text.decode_losslessly(text.head + read_exactly(text.file, _FIRST_OBJECTS_BYTES))
+    objects: list[dict[str, Any]] = []
+    end = 0
+    with suppress(ValueError, RecursionError):
+        while len(objects) < _FIRST_OBJECTS_MAX:
+            value, end = json.JSONDecoder().raw_decode(head, head.index("{", end))
+            objects.append(value)
+    return objects
 
 
 class JsonSource(ColumnOptionSource, LineSource):
@@ -222,13 +264,18 @@ class BuiltInJsonSource(JsonSource):
         blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)
 
         has_records = False
+        seen: set[str] = set()
         try:
             while absent and (records := next(blocks, None)) is not None:
                 has_records |= bool(records)
-                absent.difference_update(*(record for record in records if type(record) is dict))
+                seen.update(*(record for record in records if type(record) is dict))
+                absent -= seen
         except TaskError:
             # The job reports the error when it reads the file.
             return []
+        if absent and seen:
+            fields = [("earlier loads", sorted(absent)), (files[0].url, sorted(seen))]
+            check_same_columns(fields, selected=names, declared=self.format.columns, may_be_unrelated=True)
         return sorted(absent) if has_records else []
 
     def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat:
@@ -265,8 +312,8 @@ class JsonSink(PartSink):
 
     def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.format.partition_by:
-            return f"""duckdb.sql("from read_json('{parts}')")"""
-        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
+            return duckdb_hint("read_json", parts)
+        return f"{duckdb_hint('read_json', parts)} or polars.read_ndjson({parts!r})"
 
     def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         return "json"
@@ -276,11 +323,13 @@ class JsonReader(LineReader):
     """A reader of lists of JSON values. It adds partition columns itself, since each object may override them."""
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
-        super().__init__(stream, byte_range, options.encoding)
+        super().__init__(stream, byte_range, options)
         self.options = options
         self._hints = hints_of(options)  # Internal options that a dataset's planner sets.
         self._gives_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
         self._pruning_decoder: msgspec.json.Decoder[Any] | None = None
+        # How often a record was found not to be JSON. Blocks are then searched for such records, ever more closely.
+        self._surprises = 0
 
     def _split_block(self, data: bytes) -> Iterator[bytes]:
         # A dataset converts each list of records to one record batch.
@@ -288,13 +337,65 @@ class JsonReader(LineReader):
             return iter([data])
         return super()._split_block(data)
 
-    def _record_starts(self) -> list[int]:
+    def _record_starts(self) -> Sequence[int]:
         blank = _BLANK.encode() + b"\n"
+        if not any(self._cuts_within_lines(self._data)) and len(starts := line_starts(self._data, blank=blank)):
+            return cast(Sequence[int], starts)
         spans = pairwise([0, *self._record_ends(self._data)])
         return [start for start, end in spans if self._data[start:end].strip(blank)] or [0]
 
     def _record_ends(self, data: bytes) -> list[int]:
         return sorted([*super()._record_ends(data), *self._cuts_within_lines(data)])
+
+    def _has_known_records(self, data: bytes, start: int) -> bool:
+        # `data` may have further line breaks.
+        self._surprises += 1
+        return False
+
+    def _without_malformed(self, data: bytes) -> bytes:
+        """Return a block without the records that are not JSON, if those are skipped and one has been seen."""
+        if not self._surprises or self.skip_record is None or len(data) < 2 or self._text.encoding != "utf-8":
+            return data
+        if self._errors == "strict" and not data.isascii():
+            self._drop_undecodable()
+
+        starts = self._indexed_starts()
+        suspects = _unbraced_records(data, starts)
+        if self._surprises > 1:
+            suspects += self._malformed_records()
+        reasons = {}
+        for index in set(suspects).difference(self._dropped):
+            line = self._text.decode_losslessly(data[slice(*self._span_of(index))])[0].rstrip("\r\n")
+            if line.strip(_BLANK) and (reason := self._problem_of(line, self._offset + int(starts[index]))):
+                reasons[index] = reason
+        self._drop(reasons)
+        return self._remaining_data()
+
+    def _malformed_records(self) -> Iterator[int]:
+        """Yield the indices of the records near those places in the block at which msgspec fails."""
+        starts = self._indexed_starts()
+        decoder = msgspec.json.Decoder(msgspec.Raw)  # It builds no values.
+        index = 0
+        while index < len(starts):
+            try:
+                decoder.decode_lines(memoryview(self._data)[starts[index] :])
+                return
+            except (msgspec.DecodeError, RecursionError) as error:
+                byte = _ERROR_BYTE.search(str(error))
+            end = bisect_right(starts, starts[index] + int(byte[1])) if byte else len(starts)
+            # A record that is cut off can take in the next line, and fail only in the one after it.
+            yield from range(max(index, end - 3), end)
+            index = end
+
+    def _problem_of(self, line: str, offset: int) -> str:
+        """Return why a line is not JSON, or "" if it is. Raises BadInput if it may hide other records."""
+        try:
+            json.loads(line)
+        except (ValueError, RecursionError) as error:
+            if has_separated_objects(line.encode(errors="replace")):
+                raise self._unskippable_error(offset) from error
+            return _TOO_DEEP if isinstance(error, RecursionError) else str(error)
+        return ""
 
     def _take_records(self, unfinished_line: list[bytes]) -> bytes:
         if not ADJACENT_BRACES.search(unfinished_line[-1]):
@@ -359,6 +460,7 @@ class JsonReader(LineReader):
         return defaults
 
     def _decode(self, data: bytes) -> list[Any]:
+        data = self._without_malformed(data)
         values = self._decode_used_fields(data)
         for name, kind in self.options.types.items():
             self._convert_field(data, values, name, kind)
@@ -369,6 +471,7 @@ class JsonReader(LineReader):
                     reason = f"include_file_paths needs an object without the field {path_column!r}"
                     raise self._error(index, reason).as_fatal()
                 value[path_column] = path
+        values = self._without_rejected(values)
         if defaults := self._defaults:
             return [defaults | value if type(value) is dict else value for value in values]
         return values
@@ -426,33 +529,36 @@ class JsonReader(LineReader):
             for index in indices:
                 value = values[index][name]
                 if type(value) in (str, bool):
-                    raise self._error(index, f"{name}: {value!r:.100} is not a valid {kind}")
+                    self._reject(index, f"{name}: {value!r:.100} is not a valid {kind}")
                 values[index][name] = self._convert_numbers(value, kind, index, name)
             return
         field = pa.field(name, value_texts.named_type(kind))
         source = self._decode_values(data, str) if pa.types.is_decimal(field.type) else values
         inputs = [source[index][name] for index in indices]
-        column = self._convert_all(
-            indices, lambda start, end: json_columns.json_column(inputs[start:end], field, skips_other_fields=True)
-        )
+        column = self._column(inputs, indices, field, skips_other_fields=True)
         for index, value in zip(indices, arrow.python_values(column), strict=True):
             values[index][name] = value
 
-    def _convert_all(self, indices: Sequence[int], convert: Callable[[int, int], T]) -> T:
-        """Convert the records at `indices` in the block, or raise BadInput for the first bad one.
+    def _column(
+        self, values: list[Any], indices: Sequence[int], field: pa.Field, *, skips_other_fields: bool
+    ) -> pa.Array:
+        """Convert the values of the records at `indices`, and reject those that do not fit. Raises BadInput."""
+        convert = partial(json_columns.json_column, field=field, skips_other_fields=skips_other_fields)
+        if self.skip_record is None:
+            with suppress(arrow_types.ColumnTypeError):
+                return convert(values)
+            first = conversion.first_failure(len(values), lambda start, end: convert(values[start:end]))
+            try:
+                convert(values[first : first + 1])
+            except arrow_types.ColumnTypeError as error:
+                raise self._error(indices[first], str(error)) from None
+            # No single record is at fault, so this raises the first error again.
+            return convert(values)
 
-        `convert(start, end)` converts the records at `indices[start:end]`.
-        """
-        with suppress(arrow_types.ColumnTypeError):
-            return convert(0, len(indices))
-        first = conversion.first_failure(len(indices), convert)
-        try:
-            convert(first, first + 1)
-        except arrow_types.ColumnTypeError as error:
-            raise self._error(indices[first], str(error)) from None
-
-        # No single record is at fault, so this raises the first error again.
-        return convert(0, len(indices))
+        column, reasons = json_columns.fitting_column(values, field, skips_other_fields=skips_other_fields)
+        for row, reason in reasons.items():
+            self._reject(indices[row], reason)
+        return column
 
     def _decode_values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
         """Decode a block, keeping only the fields in `columns`, if given. `parse_float=str` keeps decimals exact."""
@@ -487,7 +593,8 @@ class JsonReader(LineReader):
             return values
         for index, value in enumerate(values):
             if not isinstance(value, dict):
-                raise self._error(index, f"{value!r:.100} is not an object, and only an object has columns")
+                self._reject(index, f"{value!r:.100} is not an object, and only an object has columns")
+                value = {}
             values[index] = {name: value[name] for name in columns if name in value}
         return values
 
@@ -496,10 +603,9 @@ class JsonReader(LineReader):
         try:
             return json.loads(line, parse_float=parse_float)
         except (ValueError, RecursionError) as error:
-            bad_record = self._error(index, str(error))
-            if has_separated_objects(line.encode(errors="replace")):
-                raise self._unskippable_error(bad_record.fields["offset"]) from error
-            raise bad_record from error
+            self._surprises += 1
+            offset = self.position(index).offset
+            raise self._error_at(offset, self._problem_of(line, offset) or _TOO_DEEP) from error
 
     def _convert_numbers(self, value: object, kind: str, index: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
@@ -512,7 +618,7 @@ class JsonReader(LineReader):
         if type(value) is float and kind == "int64" and value.is_integer():
             return int(value)
         if type(value) in (int, float) and type(value) is not _NUMBER_CLASSES[kind]:
-            raise self._error(index, f"{name}: {value!r:.100} is not a valid {kind}")
+            self._reject(index, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
 
 
@@ -524,6 +630,15 @@ def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> 
     if columns is not None and "".join(columns).isascii():
         kind = cast(Any, TypedDict)("Columns", dict.fromkeys(map(sys.intern, columns), Any), total=False)
     return msgspec.json.Decoder(kind, float_hook=parse_float)
+
+
+def _unbraced_records(data: bytes, starts: Sequence[int]) -> list[int]:
+    """Return the indices of the records that are not between braces, as most that are cut off are not."""
+    codes = np.frombuffer(data, np.uint8)
+    last_bytes = np.append(starts[1:], len(data)) - 2
+    last_bytes -= codes[last_bytes] == ord("\r")
+    is_braced = (codes[np.asarray(starts)] == ord("{")) & (codes[last_bytes] == ord("}"))
+    return np.flatnonzero(~is_braced).tolist()
 
 
 def _learned_decoder(shape: JsonShape, data: bytes) -> msgspec.json.Decoder[Any]:
@@ -601,31 +716,31 @@ class TypedJsonReader(JsonReader, BatchReader):
         return rows_of(batch)
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        data = self._without_malformed(data)
         rows = self._decode_used_fields(data) if self._prunes else self._decode_values(data)
-        exact_rows = rows
+        exact_rows = rows  # With floats kept as strings.
         if any(pa.types.is_decimal(field.type) for field in self._fields):
             exact_rows = self._decode_values(data, str)
 
-        def convert(start: int, end: int) -> pa.RecordBatch:
-            return self._batch_of(rows[start:end], exact_rows[start:end])
+        if not set(map(type, rows)) <= {dict} or not all(map(self._names.issuperset, rows)):
+            is_known = self._names.issuperset
+            for index in [index for index, row in enumerate(rows) if type(row) is not dict or not is_known(row)]:
+                self._reject(index, self._describe_shape(rows[index]))
+                rows[index] = exact_rows[index] = {}
 
-        return [self._convert_all(range(len(rows)), convert)]
-
-    def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
-        """Convert objects to a batch. `exact_rows` is `rows` with floats kept as strings. Raises ColumnTypeError."""
-        if not set(map(type, rows)) <= {dict}:
-            raise arrow_types.ColumnTypeError(f"the schema requires an object, not {rows[0]!r:.100}")
-        if not all(map(self._names.issuperset, rows)):
-            unknown = next(name for row in rows for name in row if name not in self._names)
-            raise arrow_types.ColumnTypeError(f"field {unknown!r}: the schema has no such field; add it to schema=")
         columns = {}
         for field in self._fields:
-            source = rows
-            if pa.types.is_decimal(field.type):
-                source = exact_rows
+            source = exact_rows if pa.types.is_decimal(field.type) else rows
             values = list(map(dict.get, source, repeat(field.name), repeat(self._path_value(field))))
-            columns[field.name] = json_columns.json_column(values, field, skips_other_fields=bool(self.options.types))
-        return pa.RecordBatch.from_struct_array(arrow.struct_of(columns, len(rows)))
+            skips_other_fields = bool(self.options.types)
+            columns[field.name] = self._column(values, range(len(rows)), field, skips_other_fields=skips_other_fields)
+        return [self._batch_without_rejected(pa.RecordBatch.from_struct_array(arrow.struct_of(columns, len(rows))))]
+
+    def _describe_shape(self, row: object) -> str:
+        if not isinstance(row, dict):
+            return f"the schema requires an object, not {row!r:.100}"
+        unknown = next(name for name in row if name not in self._names)
+        return f"field {unknown!r}: the schema has no such field; add it to schema="
 
     def _path_value(self, field: pa.Field) -> object:
         """Return the JSON value of a partition column, which an object may override, or None. Raises BadInput."""

@@ -15,11 +15,11 @@ from __future__ import annotations
 import re
 import zlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from itertools import chain, pairwise
-from typing import Any, BinaryIO, ClassVar, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, TypeVar, cast
 
 import msgspec
 
@@ -48,6 +48,9 @@ from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.file_counts import UNDECODABLE
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 
+if TYPE_CHECKING:
+    from jobrunner.data.columns.arrow import Integers
+
 BLOCK_BYTES = 1 << 20
 
 # Sized so that the parsed records are still in the CPU cache when they are mapped.
@@ -55,6 +58,11 @@ LIST_BYTES = 1 << 16
 
 # `BadRecords` truncates skipped records to this length. Readers pass it longer text, so it can detect the truncation.
 SKIPPED_CHARS_MAX = 65_536
+
+# Line numbers require a scan from the start, so they are omitted past this offset.
+_SCANNED_BYTES_MAX = 1 << 32
+
+_COUNTED_BYTES_MAX = 1 << 13  # NumPy counts the lines of more text several times as fast.
 
 # Where a line starts, relative to the reader's part of a compressed file.
 _BEFORE, _INSIDE, _AFTER = range(3)
@@ -116,7 +124,9 @@ class LineSource(FileSource):
 
     def count_line_ends(self, data: bytes, before: bytes) -> int:
         """Count the line terminators in `data`. `before` is the preceding byte."""
-        return data.count(b"\n")
+        if len(data) < _COUNTED_BYTES_MAX:
+            return data.count(b"\n")
+        return int(np.count_nonzero(np.frombuffer(data, np.uint8) == ord("\n")))
 
 
 def _head_of_only_member(url: str) -> bytes:
@@ -140,8 +150,8 @@ class LineReader(RecordReader):
     Iteration raises InputChanged, BadInput, OSError. Subclasses override `_decode` to parse lines into other records.
     """
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, encoding: str = "") -> None:
-        """`encoding` overrides that of the context. Undecodable lines are counted in the context's counters."""
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, format: LineFormat) -> None:
+        """The format's encoding overrides the context's. Undecodable lines are counted in the context's counters."""
         context = byte_range.context
         self.url = byte_range.file.url
         self._stream = stream
@@ -149,12 +159,17 @@ class LineReader(RecordReader):
         self._errors = context.errors
         self._line_bytes_max = context.line_bytes_max
         self._counters = context.counters
-        self._encoding = encoding or context.encoding
+        self._format = format
+        self._encoding = format.encoding or context.encoding
         self._text: TextFile
         self._data = b""  # The block of complete lines being decoded.
         self._offset = 0  # File offset of `_data`.
         self._indexed_block: bytes | None = None  # The block that `_starts` describes.
-        self._starts: list[int] = []
+        self._starts: Sequence[int] = []
+        # Why records of the block are skipped. They are first rejected, and then dropped, which renumbers the others.
+        self._rejected: dict[int, str] = {}  # By the index that `position` takes.
+        self._dropped: dict[int, str] = {}  # By the index in `_starts`.
+        self._gaps: list[int] = []  # For each of `_dropped`, the number of records before it that are left.
         self._bounds = _text_bounds(byte_range)  # This reader's range of the text, if it must scan from the start.
         self._state: Any = None  # A subclass's mutable parser state, as one copyable value.
         self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
@@ -164,12 +179,24 @@ class LineReader(RecordReader):
 
     def position(self, record: int) -> RecordPosition:
         """Return the position of a record by its index in the last list. The first call for a block is slow."""
+        starts = self._indexed_starts()
+        return RecordPosition(self.url, self._offset + int(starts[min(self._index_of(record), len(starts) - 1)]))
+
+    def _index_of(self, record: int) -> int:
+        """Return the index in `_record_starts` of a record that the reader yields."""
+        return record + bisect_right(self._gaps, record)
+
+    def _indexed_starts(self) -> Sequence[int]:
         if self._indexed_block is not self._data:
             self._starts = self._record_starts()
             self._indexed_block = self._data
-        return RecordPosition(self.url, self._offset + self._starts[min(record, len(self._starts) - 1)])
+        return self._starts
 
-    def _record_starts(self) -> list[int]:
+    def _span_of(self, index: int) -> tuple[int, int]:
+        starts = self._indexed_starts()
+        return int(starts[index]), int(starts[index + 1]) if index + 1 < len(starts) else len(self._data)
+
+    def _record_starts(self) -> Sequence[int]:
         """Return the offset of each record in `_data`. There is at least one."""
         return [0, *(match.end() for match in re.finditer(b"\n", self._data))]
 
@@ -186,10 +213,11 @@ class LineReader(RecordReader):
         return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_range())
 
     def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
-        """Decode a block, bisecting it to isolate and skip bad records.
+        """Decode a block without its bad records. `position` remains valid for everything yielded.
 
-        `position` remains valid for everything yielded.
+        `decode` drops the usual kinds of bad record in one pass. If it raises instead, the block is bisected.
         """
+        self._rejected, self._dropped, self._gaps = {}, {}, []
         saved_state = copy(self._state)
         saved_counters = dict(self._counters)
         try:
@@ -203,7 +231,7 @@ class LineReader(RecordReader):
 
             ends = self._record_ends(data)
             if len(ends) < 2:
-                self._skip_record(data, error)
+                self._skip_block(error)
                 return
 
             offset = self._offset
@@ -216,23 +244,66 @@ class LineReader(RecordReader):
             self._offset = offset
             return
 
+        for index in sorted(self._dropped):
+            self._skip_record(*self._span_of(index), self._dropped[index])
         if first is not None:
             yield first
             yield from decoded
+
+    def _reject(self, record: int, reason: str) -> None:
+        """Mark a record of the block as bad, for `_drop_rejected`. Raises BadRecord unless bad records are skipped."""
+        if self.skip_record is None:
+            raise self._error(record, reason)
+        self._rejected.setdefault(record, reason)
+
+    def _drop_rejected(self) -> list[int]:
+        """Return the marked records in order. The caller must remove them, since later ones now move up."""
+        rejected, self._rejected = self._rejected, {}
+        self._drop({self._index_of(record): reason for record, reason in rejected.items()})
+        return sorted(rejected)
+
+    def _drop(self, reasons: Mapping[int, str]) -> None:
+        """Skip records, given by their index in `_record_starts`."""
+        self._dropped.update(reasons)
+        self._gaps = [index - count for count, index in enumerate(sorted(self._dropped))]
+
+    def _without_rejected(self, records: list[T]) -> list[T]:
+        if not self._rejected:
+            return records
+        cuts = pairwise([-1, *self._drop_rejected(), len(records)])
+        return list(chain.from_iterable(records[before + 1 : end] for before, end in cuts))
+
+    def _remaining_data(self) -> bytes:
+        """Return the block without the records that were dropped."""
+        spans = pairwise([(0, 0), *map(self._span_of, sorted(self._dropped)), (len(self._data), 0)])
+        return b"".join(self._data[start:end] for (_, start), (end, _) in spans)
 
     def _error(self, number: int, reason: str) -> BadRecord:
         """Return the error for a record, given its index in `_data`."""
         return self._error_at(self.position(number).offset, reason)
 
     def _error_at(self, offset: int, reason: str) -> BadRecord:
-        return BadRecord(f"{self.url}: the line at byte {offset}: {reason}", url=self.url, offset=offset, reason=reason)
+        place = self._place(offset) if self.skip_record is None else f"the line at byte {offset}"
+        return BadRecord(f"{shown_url(self.url)}, {place}: {reason}", url=self.url, offset=offset, reason=reason)
 
-    def _skip_record(self, data: bytes, error: BadRecord) -> None:
+    def _fatal_error_at(self, offset: int, reason: str) -> BadInput:
+        return BadInput(f"{shown_url(self.url)}, {self._place(offset)}: {reason}", url=self.url, offset=offset)
+
+    def _place(self, offset: int) -> str:
+        """Describe where a line starts. This reads the file up to there, so it is only for errors that end the job."""
+        (line,) = line_numbers(self.url, self._format, [offset], encoding=self._encoding)
+        return f"the line at byte {offset}" if line is None else f"line {line} at byte {offset}"
+
+    def _skip_block(self, error: BadRecord) -> None:
+        """Skip a block that consists of one bad record."""
+        self._skip_record(0, len(self._data), error.fields["reason"])
+
+    def _skip_record(self, start: int, end: int, reason: str) -> None:
         assert self.skip_record is not None
         # A character has at most 4 bytes.
-        data = data.rstrip(b"\r\n")[: 4 * SKIPPED_CHARS_MAX + 4]
+        data = self._data[start:end].rstrip(b"\r\n")[: 4 * SKIPPED_CHARS_MAX + 4]
         text = data.decode(self._text.encoding, "backslashreplace")
-        self.skip_record(RecordPosition(self.url, self._offset), text, error.fields["reason"])
+        self.skip_record(RecordPosition(self.url, self._offset + start), text, reason)
 
     def _record_ends(self, data: bytes) -> list[int]:
         """Return the end offset of each record in a block of complete lines."""
@@ -403,8 +474,8 @@ class LineReader(RecordReader):
             offset += len(line) + 1
 
     def _refuse_long_line(self, offset: int) -> None:
-        reason = f"the line at byte {offset} is longer than input.line_bytes_max = {self._line_bytes_max} bytes"
-        raise BadInput(f"{self.url}: {reason}", url=self.url, offset=offset)
+        reason = f"it is longer than input.line_bytes_max = {self._line_bytes_max} bytes"
+        raise self._fatal_error_at(offset, reason)
 
     def _decode(self, data: bytes) -> list[Any]:
         """Parse a block of complete lines into records."""
@@ -429,16 +500,35 @@ class LineReader(RecordReader):
 
     def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
         if self._errors == "strict":
+            if self.skip_record is not None and self._has_known_records(data, error.start):
+                self._drop_undecodable()
+                return self._remaining_data().decode(self._text.encoding)
             offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
-            reason = f"byte {data[error.start]:#04x} is not {self._text.encoding.upper()}; {encoding_advice()}"
-            if self._text.is_transcoded:
-                reason = f"it is not {self._encoding or 'in the encoding of its BOM'}; {encoding_advice()}"
-            raise self._error_at(offset, reason) from error
+            raise self._error_at(offset, self._describe_undecodable(error)) from error
         text, lines = self._text.decode_losslessly(data)
         self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) + lines
         if self._errors == "replace":
             return data.decode(self._text.encoding, "replace")
         return text
+
+    def _has_known_records(self, data: bytes, start: int) -> bool:
+        """Return whether `_record_starts` finds all records of `data`, and those from `start` on may be skipped."""
+        return True
+
+    def _drop_undecodable(self) -> None:
+        non_ascii = np.flatnonzero(np.frombuffer(self._data, np.uint8) > 127)
+        reasons = {}
+        for index in np.unique(np.searchsorted(self._indexed_starts(), non_ascii, side="right") - 1).tolist():
+            try:
+                self._data[slice(*self._span_of(index))].decode(self._text.encoding)
+            except UnicodeDecodeError as error:
+                reasons[index] = self._describe_undecodable(error)
+        self._drop(reasons)
+
+    def _describe_undecodable(self, error: UnicodeDecodeError) -> str:
+        if self._text.is_transcoded:
+            return f"it is not {self._encoding or 'in the encoding of its BOM'}; {encoding_advice()}"
+        return f"byte {error.object[error.start]:#04x} is not {self._text.encoding.upper()}; {encoding_advice()}"
 
 
 def _end_of_lines(block: bytes, *, excess: int) -> int:
@@ -464,6 +554,41 @@ def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
     if byte_range.end >= file.bytes:
         return start, UNBOUNDED_SIZE
     return start, byte_range.end * file.cut.text_bytes // file.bytes
+
+
+def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: str) -> Iterator[int | None]:
+    """Yield the 1-based number of the line that starts at each offset. `offsets` must be ascending.
+
+    Yields None if the format is not line-based or the offset is too large.
+    """
+    if not isinstance(format, LineFormat):
+        yield from (None for _ in offsets)
+        return
+
+    source = format.open_source()
+    with open_input(url) as file:
+        text = open_text(file, url, encoding=format.encoding or encoding)
+        position = text.start_offset
+        line = 1
+        data = memoryview(text.head)
+        previous_byte = b""
+
+        for offset in offsets:
+            if not 0 <= offset <= _SCANNED_BYTES_MAX:
+                yield None
+                continue
+
+            while position < offset:
+                data = data or memoryview(read_exactly(text.file, BLOCK_BYTES))
+                skipped = bytes(data[: offset - position])
+                data = data[offset - position :]
+                if not skipped:
+                    # The file was truncated; its reader will report that.
+                    break
+                line += source.count_line_ends(skipped, previous_byte)
+                position += len(skipped)
+                previous_byte = skipped[-1:]
+            yield line
 
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
@@ -506,11 +631,30 @@ class BatchReader(LineReader):
                 return data
         return self._decode_text(data).encode("utf-8", "surrogatepass")
 
+    def _batch_without_rejected(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        if not self._rejected:
+            return batch
+        is_kept = np.ones(len(batch), bool)
+        is_kept[self._drop_rejected()] = False
+        return batch.filter(arrow.array_of(is_kept, pa.bool_()))
+
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data = self._as_utf8(data)
         if b"\r" in data:
             data = data.replace(b"\r\n", b"\n")
-        return [pa.RecordBatch.from_arrays([lines_column(data)], names=["line"])]
+        return [pa.RecordBatch.from_arrays([lines_column(data)], names=["line"])] if data else []
+
+
+def line_starts(data: bytes, *, quote: str = "", blank: bytes = b"") -> Integers:
+    """Return the offsets of the lines that start outside quotes, except those that consist of the bytes `blank`."""
+    codes = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(codes[:-1] == ord("\n"))
+    if quote and quote.encode() in data:
+        ends = ends[np.searchsorted(np.flatnonzero(codes == ord(quote)), ends) % 2 == 0]
+    starts = np.concatenate([[0], ends + 1, [len(data)]])
+    suspects = np.flatnonzero(codes[starts[:-1]] <= ord(" ")).tolist() if data and blank else []
+    blank_lines = [line for line in suspects if not data[starts[line] : starts[line + 1]].strip(blank)]
+    return np.delete(starts[:-1], blank_lines)
 
 
 def lines_column(data: bytes) -> pa.Array:

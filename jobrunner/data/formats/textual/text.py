@@ -26,6 +26,7 @@ from typing import Any, BinaryIO, cast
 
 import msgspec
 
+from jobrunner.data.formats.detection import detect_content
 from jobrunner.data.formats.lazy_imports import (
     arrow,
     column_texts,
@@ -52,9 +53,12 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.read_context import ByteRange
 from jobrunner.data.formats.record_reader import RecordReader
-from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineReader, split_lines
+from jobrunner.data.formats.textual.delimited_text import DelimitedReader
+from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineReader, LineSource, split_lines
 from jobrunner.support.dates import Standard
+from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.column_types import ColumnType
+from jobrunner.support.spec.plan_values import InputFile
 
 _SPECIAL = re.compile(r"[\t\n\r\\]")
 _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
@@ -79,17 +83,34 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
 
     Args:
         encoding: The text encoding of the input. By default, the setting `input.encoding`.
+        delimiter: For input, the text that ends a record, such as "\\n\\n" for paragraphs. By default, a line break.
+
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     encoding: str = ""
+    delimiter: str = ""
 
     extension = ".txt"
     is_text = True
 
+    def __post_init__(self) -> None:
+        if not isinstance(self.delimiter, str):
+            raise SpecError(f"delimiter= must be a string, not {self.delimiter!r:.200}")
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return detect_content(head, file.url, encoding=self.encoding).is_splittable
+
+    def open_source(self) -> LineSource:
+        return _DelimitedSource(self) if self.delimiter else LineSource(self)
+
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        if self.delimiter:
+            return DelimitedReader(stream, byte_range, self, self.delimiter)
         if byte_range.context.batches:
-            return BatchReader(stream, byte_range, self.encoding)
-        return LineReader(stream, byte_range, self.encoding)
+            return BatchReader(stream, byte_range, self)
+        return LineReader(stream, byte_range, self)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return TextWriter(stream)
@@ -99,6 +120,11 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
 
     def open_sink(self) -> DataSink:
         return TextSink(self)
+
+
+class _DelimitedSource(LineSource):
+    # The tasks that share a compressed file divide it at line breaks.
+    allows_splits = False
 
 
 class TextSink(PartSink):

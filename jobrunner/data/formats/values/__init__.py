@@ -10,6 +10,7 @@ file_sizes      the division of a part into several files
 batches, pairs  the choice of Arrow types for input records, and for pairs in formats such as Parquet
 types           the restoration of Python values when output is read back
 text_types      the types of columns of text, such as CSV fields, and their conversion
+notations       numbers and dates as people write them
 json_columns    columns of a declared type from JSON values
 items           Python values as the input of a job
 """

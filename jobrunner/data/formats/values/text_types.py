@@ -9,8 +9,10 @@ declared type accepts a leading zero or plus sign. Whether a string fits a type 
 import json
 import math
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact, InvalidOperation
+from typing import cast
 
 import numpy as np
 import pyarrow as pa
@@ -18,6 +20,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import (
     Bytes,
     Integers,
+    Mask,
     number_column,
     numbers_of,
     python_values,
@@ -42,6 +45,11 @@ _INFERRED_TYPES = (  # The first that fits wins.
 
 # Arrow is slow to reject a long column, so a type is first tried on a few strings.
 _PROBE_ROWS = 64
+_PROBE_BYTES = 1 << 14
+_WORD = r"(?i)^[^(]*[b-dghj-mo-su-xz]"  # No number has these letters, not even Infinity or nan(ind).
+
+# Each level of a search for bad values converts the good ones again, so halving would be slow.
+_SEARCHED_PARTS = 16
 
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # The maximum precision of a decimal, by its width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
@@ -123,6 +131,61 @@ def parse_texts(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool = 
         return parse(texts)
     row = first_failure(len(texts), lambda start, end: parse(texts[start:end]))
     raise TextParseError(row, python_values(texts[row : row + 1])[0])
+
+
+def parse_fitting(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool) -> tuple[pa.Array, Integers]:
+    """Like `parse_texts`, but the strings that do not fit become null. Also return their rows."""
+
+    def parse(chunk: pa.Array) -> pa.Array:
+        return _parse(chunk, data_type, is_inferred=is_inferred)
+
+    is_misfit = np.zeros(len(texts), bool)
+    for find_suspects in (_rows_with_rare_characters, lambda column: np.arange(len(column))):
+        with suppress(*CONVERSION_ERRORS):
+            return parse(texts), np.flatnonzero(is_misfit)
+        suspects = find_suspects(texts)
+        if pa.types.is_integer(data_type) or pa.types.is_floating(data_type):
+            # Parsing many different words one by one would be slow.
+            are_words = pc.match_substring_regex(texts.take(number_column(suspects)).view(pa.binary()), _WORD)
+            is_misfit[suspects[numbers_of(pc.indices_nonzero(are_words))]] = True
+            suspects = suspects[~is_misfit[suspects]]
+        is_misfit[suspects[_fail_to_parse(texts.take(number_column(suspects)), parse)]] = True
+        is_valid = ~is_misfit & numbers_of(texts.is_valid()).view(bool)
+        buffers = [validity_bitmap(is_valid), pa.py_buffer(_offsets(texts)), texts.buffers()[2]]
+        texts = pa.Array.from_buffers(pa.string(), len(texts), buffers)
+    return parse(texts), np.flatnonzero(is_misfit)
+
+
+def _rows_with_rare_characters(texts: pa.Array) -> Integers:
+    """Return the rows that most likely do not fit. Finding them this way is much faster than bisecting a column."""
+    characters = _characters(texts)
+    is_rare = np.bincount(characters[:_PROBE_BYTES], minlength=256) < _PROBE_BYTES // 512
+    is_rare[ord("0") : ord("9") + 1] = False
+    offsets = _offsets(texts)
+    positions = np.flatnonzero(np.frombuffer(characters.tobytes().translate(is_rare.tobytes()), bool))
+    return np.unique(np.searchsorted(offsets, positions.astype(offsets.dtype) + offsets[0], side="right") - 1)
+
+
+def _fail_to_parse(texts: pa.Array, parse: Callable[[pa.Array], object]) -> Mask:
+    """Return which strings `parse` raises for. Equal strings are tried only once."""
+    encoded = texts.dictionary_encode("encode")
+    values = encoded.dictionary
+    is_bad = np.zeros(len(values), bool)
+    is_bad[list(failures(range(len(values)), lambda rows: parse(values[rows.start : rows.stop])))] = True
+    return cast(Mask, is_bad[numbers_of(encoded.indices)])
+
+
+def failures(rows: range, convert: Callable[[range], object]) -> dict[int, Exception]:
+    """Return the error of each row that `convert` raises for. It is fast if there are few."""
+    try:
+        convert(rows)
+    except CONVERSION_ERRORS as error:
+        if len(rows) < 2:
+            return dict.fromkeys(rows, error)
+        step = -(-len(rows) // _SEARCHED_PARTS)
+        parts = (rows[start : start + step] for start in range(0, len(rows), step))
+        return {row: error for part in parts for row, error in failures(part, convert).items()}
+    return {}
 
 
 def type_name(data_type: pa.DataType) -> str:
@@ -216,7 +279,7 @@ def _parse_timestamps(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
 def _parse_integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     characters = _characters(texts)
     # Arrow would read 0xFFFFFFFFFFFFFFFF as -1.
-    if (characters > ord("9")).any() and _any_match(texts, "[xX]"):
+    if (characters >= ord("X")).any() and ((characters | 32) == ord("x")).any() and _any_match(texts, "[xX]"):
         raise ValueError("an integer is hexadecimal")
     if (characters == ord("+")).any():
         texts = pc.replace_substring_regex(texts, r"^\+(\d)", r"\1")

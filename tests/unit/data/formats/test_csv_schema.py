@@ -16,7 +16,7 @@ from jobrunner import Csv
 from jobrunner.data.formats.read_context import BadRecord, ReadContext, ignore_record
 from jobrunner.data.formats.readers import open_range
 from jobrunner.data.formats.registry import describe_format, load_format
-from jobrunner.data.formats.textual import csv_schema
+from jobrunner.data.formats.textual import csv_sampling
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.errors import BadInput, SpecError
 from tests.support.formats.format_io import read_file
@@ -55,8 +55,8 @@ def typed(format: Csv, path: Path, **context: Any) -> list[dict[str, Any]]:
 
 @pytest.fixture
 def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(csv_schema, "SAMPLE_BYTES", 800)
-    monkeypatch.setattr(csv_schema, "SAMPLE_BLOCK_BYTES", 100)
+    monkeypatch.setattr(csv_sampling, "SAMPLE_BYTES", 800)
+    monkeypatch.setattr(csv_sampling, "SAMPLE_BLOCK_BYTES", 100)
     monkeypatch.setattr("jobrunner.data.formats.textual.lines.HEAD_BYTES", 100)
 
 

@@ -113,11 +113,11 @@ def test_csv_type_for_unknown_column_is_rejected(shape: Csv) -> None:
 
 def test_typed_csv_column_may_be_absent_but_not_misspelled() -> None:
     shape = Csv(types={"amount": "int64"})
-    write("in/a", b"amount\n9\n")
+    write("in/a", b"id,amount\n0,9\n")
     write("in/b", b"id\n1\n")
-    assert read("in", shape) == [{"amount": 9}, {"id": "1"}]
+    assert read("in", shape) == [{"id": "0", "amount": 9}, {"id": "1"}]
     write("in/c", b" Amount\n10\n")
-    with pytest.raises(BadInput, match=r"in/c: .*spells it ' Amount'"):
+    with pytest.raises(SpecError, match=r"'Amount' of .*in/c is spelt 'amount'"):
         read("in", shape)
 
 

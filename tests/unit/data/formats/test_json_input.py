@@ -128,7 +128,7 @@ def test_text_stands_for_times_and_numbers_for_decimals(tmp_path: Path) -> None:
 def test_misfit_of_schema_is_bad_record(tmp_path: Path, line: str, why: str) -> None:
     path = write(tmp_path / "a.jsonl", f'{{"n": 1}}\n{line}\n{{"n": 3}}\n')
     format = JsonLines(schema=SCHEMA)
-    with pytest.raises(BadRecord, match=f"the line at byte 9: .*{why}"):
+    with pytest.raises(BadRecord, match=f"at byte 9: .*{why}"):
         read_file(format, path, batches=True)
     skipped: list[Any] = []
     rows = read_file(format.with_columns(pa.schema([])), path, skip_record=lambda _, text, __: skipped.append(text))

@@ -38,12 +38,12 @@ def test_any_column_names_become_keys(names: list[str]) -> None:
 
 @pytest.mark.parametrize("bad", [b"{} 1\n", b'{"a":\n{}}\n{}{}\n', b'{"a":{}\n}\n{}{}\n', b'{"a":"}\n{"}{}\n'])
 def test_json_values_that_span_or_share_lines_are_rejected(tmp_path: Path, bad: bytes) -> None:
-    with pytest.raises(BadInput, match="the line at byte 4: "):
+    with pytest.raises(BadInput, match="at byte 4: "):
         read(tmp_path / "in", JsonLines(), b"{}\r\n" + bad)
 
 
 def test_short_csv_row_is_not_completed_by_long_row(tmp_path: Path) -> None:
-    with pytest.raises(BadInput, match="the line at byte 4: 1 field, expected 2"):
+    with pytest.raises(BadInput, match="at byte 4: 1 field, expected 2"):
         read(tmp_path / "in", Csv(), b"a,b\n1\n2,3,4\n")
 
 

@@ -63,7 +63,7 @@ def test_condition_of_the_wrong_type_is_refused(tmp_path: Path) -> None:
 def test_lists_that_differ_only_in_name_are_two_columns(tmp_path: Path) -> None:
     write(tmp_path / "a.parquet", a=[1])
     write(tmp_path / "b.parquet", b=[2])
-    assert jr.read_parquet(tmp_path).collect() == [{"a": [1], "b": None}, {"a": None, "b": [2]}]
+    assert jr.read_parquet(tmp_path, columns=["a", "b"]).collect() == [{"a": [1], "b": None}, {"a": None, "b": [2]}]
 
 
 def test_names_after_a_join_refer_to_the_same_side(tmp_path: Path) -> None:

@@ -141,7 +141,7 @@ def test_webhook_is_signed_and_includes_failure_reason(tmp_path: Path) -> None:
         assert "authorization" not in headers
         sent = json.loads(body)
         assert (sent["type"], sent["timestamp"]) == ("job.failed", "1970-01-01T00:00:02.800Z")
-        assert sent["text"] == "words failed after 1.8 s: ValueError: <b>bad</b> row 501"
+        assert sent["text"] == "words failed after 1.8 s (exception)"
         assert sent["url"] == f"https://jobs.example.com/?job={JOB}"
         assert sent["data"]["error"]["attempt"] == f"{JOB}/map/3/0"
         assert sent["data"]["counters"] == {}

@@ -1,0 +1,347 @@
+"""Delimited files as people save them: each gives the right table, or a message that names the cause."""
+
+import csv
+import gzip
+import io
+import random
+from datetime import date, datetime, timedelta
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.data.formats.read_context import warn_once
+
+ROWS = [{"item": "bolt", "stock": 4}, {"item": "nut", "stock": 17}]
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    warn_once.cache_clear()
+
+
+def saved(text, name="a.csv", **options):
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_bytes(text.encode())
+    return jr.read_csv(name, **options)
+
+
+def column(values, **options):
+    return saved("id;x\n" + "".join(f"{number};{value}\n" for number, value in enumerate(values)), **options)
+
+
+def values_of(dataset):
+    return [row["x"] for row in dataset.collect()]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "item;stock\nbolt;4\nnut;17\n",
+        "item\tstock\nbolt\t4\nnut\t17\n",
+        "item|stock\r\nbolt|4\r\nnut|17\r\n",
+        "sep=:\nitem:stock\nbolt:4\nnut:17\n",
+        "Inventory\nitem;stock\nbolt;4\nnut;17\n",
+        "Inventory, hall 2\n\nitem;stock\nbolt;4\nnut;17\n",
+        "Inventory,\n,\nitem,stock\nbolt,4\nnut,17\n",
+        "# from, the, scanner\n# hall 2\nitem,stock\nbolt,4\nnut,17\n",
+        "  \n item ,stock\nbolt,4\n \t\nnut,17\n  ",
+        'item, stock\n"bolt", 4\nnut,   "17"\n',
+    ],
+)
+def test_layout_is_inferred_by_datasets_and_jobs(text, caplog):
+    assert saved(text).collect() == ROWS
+    assert not caplog.messages
+    jr.Job(map=lambda row: [(row["item"], row["stock"])], input_format="csv").run(
+        input="a.csv", output="o", inline=True
+    )
+    assert sorted(jr.open_output("o")) == [("bolt", "4"), ("nut", "17")]
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "first_row"),
+    [
+        ("sizes\nS;M\nM;L\n", {}, {"sizes": "S;M"}),
+        ("sizes\n\nS;M\nM;L\n", {}, {"sizes": None}),
+        (",size\nhat,none\ncap,5\nbag,6\n", {}, {"f0": "hat", "size": "none"}),
+        ("#,size\na,S\nb,M\n", {}, {"#": "a", "size": "S"}),
+        ('" a",b\n x,y\n', {}, {" a": " x", "b": "y"}),
+        ("town,2025,2026\nGraz,1,2\n", {}, {"town": "Graz", "2025": 1, "2026": 2}),
+        ("a,b,c\nx,y\n1,2\n3,4\n", {"ragged": "fill"}, {"a": "x", "b": "y", "c": None}),
+        ("a;b\n1;2\n", {"delimiter": ","}, {"a;b": "1;2"}),
+        ("1;2\n", {"names": ["line"]}, {"line": "1;2"}),
+        ("1;2,5\n3;4,5\n", {"names": ["a", "b"]}, {"a": 1, "b": 2.5}),
+        ("Title,\na,b\n1,2\n", {"header": True}, {"Title": "a", "f1": "b"}),
+        ("Title,\na,b\n1,2\n", {"skip_rows": 0}, {"Title": "a", "f1": "b"}),
+    ],
+)
+def test_nothing_is_inferred_without_proof_or_against_an_option(text, options, first_row):
+    assert saved(text, **options).collect()[0] == first_row
+
+
+@pytest.mark.parametrize(
+    ("text", "message", "options"),
+    [
+        ("bolt,4.5\nnut,17\n", r"line 1: '4.5'.*names=", {"names": ["item", "stock"]}),
+        ("item;a|b\nbolt;c|d\nnut;e|f\n", "line 1: .*delimiter=", {"delimiter": ";"}),
+        ("item,stock\nbolt,4\nnut\n", 'line 3 .*ragged="fill"', {"ragged": "fill"}),
+        ("Inventory\nitem,size\nbolt,S\nnut,M\n", "line 2 .*skip_rows=", {"skip_rows": 1}),
+        ('item,size\n"bolt,S\nnut,M\n', 'line 2 .*not closed.*quote=""', {"quote": ""}),
+    ],
+)
+def test_refusal_names_the_line_and_an_option_that_helps(text, message, options):
+    with pytest.raises(jr.JobrunnerError, match=f"a.csv, {message}"):
+        saved(text).collect()
+    assert [row["item"].strip('"') for row in saved(text, **options).collect()] == ["bolt", "nut"]
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ("item,stock\nbolt,4\n,\nnut,17\n", "line 3: this row is empty"),
+        ("item,stock\nbolt,4\nnut,17\nTotal,21\n", "line 4: the row with 'Total' may hold totals"),
+        ("item,stock\nbolt,4\nnut,17\n,21\n", "line 4: the row with '21' may hold totals"),
+        ("bolt,4\nnut,17\n", "line 1: '4' looks like a value"),
+    ],
+)
+def test_row_that_may_be_no_data_is_reported(text, warning, caplog):
+    saved(text).count()
+    assert warning in caplog.text
+
+
+@pytest.mark.parametrize(
+    "rows", [[{" a": "x", "0.5": 1.5}], [{"line": "id;n"}, {"line": "1;2"}], [{"a|b": "c|d"}], [{"2.5": 1}, {"2.5": 2}]]
+)
+def test_own_output_is_read_as_written(rows):
+    jr.from_items(rows).write_csv("out", inline=True)
+    assert jr.read_csv("out").collect() == rows
+
+
+def test_spreadsheets_and_web_pages_are_told_apart_from_csv():
+    with pytest.raises(jr.SpecError, match="web page"):
+        saved("<!DOCTYPE html>\n<p>Sign in</p>\n").collect()
+    Path("a.xlsx").write_bytes(b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml")
+    with pytest.raises(jr.SpecError, match="save it as CSV"):
+        jr.read_csv("a.xlsx").collect()
+
+
+def test_too_many_columns_and_too_deep_nesting_are_refused():
+    with pytest.raises(jr.SpecError, match=r"a\.csv, line 1: .*100000 columns"):
+        saved("a," * 100_000 + "b\n").collect()
+    for depth in (49, 600):
+        Path("a.jsonl").write_text('{"a": ' + "[" * depth + "1" + "]" * depth + "}\n")
+        with pytest.raises(jr.JobrunnerError, match="'a': more than 48 levels"):
+            jr.read_json("a.jsonl").write_parquet("out", inline=True)
+
+
+# --- numbers and dates -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("texts", "options", "expected"),
+    [
+        (["1.250,75", "3", "-0,5", ""], {}, [1250.75, 3.0, -0.5, None]),
+        (["1,250.75", "3"], {}, [1250.75, 3.0]),
+        (["1\u202f250,75"], {}, [1250.75]),
+        (["1.250", "7"], {"decimal": ","}, [1250, 7]),
+        (["1.250", "7"], {"decimal": "."}, [1.25, 7.0]),
+        (["1.250", "0.125"], {}, [1.25, 0.125]),
+        (["7,25"], {"decimal": ",", "types": {"x": "float64"}}, [7.25]),
+        (["13.1.2025", "2.3.2025"], {}, [date(2025, 1, 13), date(2025, 3, 2)]),
+        (["1/13/2025 1:05 PM", "2/3/2025"], {}, [datetime(2025, 1, 13, 13, 5), datetime(2025, 2, 3)]),
+        (["5 May 2025", "6 June 2025"], {}, [date(2025, 5, 5), date(2025, 6, 6)]),
+        (["02/03/25"], {"date_format": "%d/%m/%y"}, [date(2025, 3, 2)]),
+        (["20250302"], {"date_format": "%Y%m%d"}, [date(2025, 3, 2)]),
+    ],
+)
+def test_notation_is_read_if_stated_or_proven(texts, options, expected):
+    assert list(map(repr, values_of(column(texts, **options)))) == list(map(repr, expected))
+
+
+@pytest.mark.parametrize(
+    ("texts", "message"),
+    [
+        (["5", "120", "#REF!"], "line 4.*'#REF!'.*null_values="),
+        (["5", "NA", "120"], "line 3.*'NA'.*null_values="),
+        (["5", "(30)", "120"], r"line 3.*'\(30\)'.*types="),
+        (["$5", "$120"], r"line 2.*'\$5'.*cast"),
+        (["7", "1.250"], "line 3.*'1.250'.*decimal=','"),
+        (["1,250", "7"], "line 2.*'1,250'.*decimal="),
+        (["02/03/2025", "01/04/2025"], "line 2.*date_format='%d/%m/%Y' or date_format='%m/%d/%Y'"),
+        (["13/03/25", "01/04/25"], "line 2.*date_format='%d/%m/%y'"),
+        (["13/03/2025", "31/02/2025", "14/03/2025"], "line 3.*'31/02/2025'"),
+    ],
+)
+def test_ambiguous_column_is_passed_on_but_never_ordered(texts, message, caplog):
+    rows = column(texts)
+    assert values_of(rows) == texts
+    assert "a.csv" in caplog.text
+    for ordered in (
+        lambda: rows.sort("x"),
+        lambda: rows.aggregate(x=jr.Sum("x")),
+        lambda: rows.rename({"x": "y"}).filter(jr.col("y").fill_null("") > "5"),
+        lambda: rows.select("id").join(rows, on="id").groupby("id").aggregate(x=jr.Max("x")),
+    ):
+        with pytest.raises(jr.SpecError, match=f"a.csv, {message}"):
+            ordered().collect()
+    assert values_of(column(texts, types={"x": "string"}).sort("x")) == sorted(texts)
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        ["80331", "01067", "n/a"],
+        ["80331", "10115", "unknown"],
+        ["900", "1200", "A-7"],
+        ["1", "10", "2", "X", "Y"],
+        ["1.2", "1.10", "1.2.3"],
+        ["192.168.100.200", "10.0.0.1", "10.0.0.2"],
+        ["+4930123456", "+12025550100"],
+    ],
+)
+def test_codes_are_sorted_as_text(texts):
+    assert values_of(column(texts).sort("x")) == sorted(texts)
+
+
+def test_value_in_another_notation_is_a_bad_record():
+    options = {"decimal": ",", "types": {"x": "float64"}}
+    assert values_of(column(["1,5", "2.5"], on_error="skip", **options)) == [1.5]
+    with pytest.raises(jr.JobrunnerError, match=r"line 2 .*decimal=','"):
+        column(["1,5"], types={"x": "float64"}).collect()
+
+
+@pytest.mark.parametrize("write_options", [{}, {"on_error": "skip"}])
+def test_load_remembers_notations(write_options):
+    pytest.importorskip("deltalake")
+
+    def load(name, row):
+        saved(f"day;price\n{row}\n", f"in/{name}.csv")
+        jr.read_csv("in", incremental=True).write_delta("table", mode="append", inline=True, **write_options)
+
+    load("1", "13/01/2025;2,5")
+    load("2", "02/03/2025;1.250")
+    rows = jr.read_delta("table").sort("day").collect()
+    assert rows == [{"day": date(2025, 1, 13), "price": 2.5}, {"day": date(2025, 3, 2), "price": 1250.0}]
+    with pytest.raises(jr.SpecError, match="date_format='%m/%d/%Y'"):
+        load("3", "01/14/2025;1")
+
+
+# --- several files ---------------------------------------------------------------------------------------------------
+
+
+def save_as(format, name, row):
+    Path("in").mkdir(exist_ok=True)
+    table = pa.Table.from_pylist([row])
+    if format == "parquet":
+        pq.write_table(table, f"in/{name}")
+    elif format == "arrow":
+        with pa.ipc.new_file(f"in/{name}", table.schema) as writer:
+            writer.write_table(table)
+    elif format == "jsonl":
+        Path("in", name).write_text(str(row).replace("'", '"'))
+    else:
+        Path("in", name).write_text(f"{','.join(row)}\n{','.join(map(str, row.values()))}\n")
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet", "arrow"])
+@pytest.mark.parametrize("other", [{"id": 2, "Net Price": 5}, {"nr": 2, "preis": 5}])
+def test_file_with_other_names_is_refused(format, other):
+    save_as(format, "first", {"id": 1, "net_price": 3})
+    save_as(format, "second", other)
+    with pytest.raises(jr.SpecError, match="in/second"):
+        jr.read("in", format).aggregate(x=jr.Sum("net_price")).collect()
+
+
+@pytest.mark.parametrize(
+    ("format", "read"), [("csv", jr.read_csv), ("jsonl", jr.read_json), ("parquet", jr.read_parquet)]
+)
+def test_columns_option_decides_which_spellings_matter(format, read):
+    save_as(format, "first", {"id": 1, "price": 3})
+    save_as(format, "second", {"id": 2, "Price": 5})
+    assert read("in", columns=["id"]).count() == 2
+    assert values_of(read("in", columns=["price", "Price"]).select(x=jr.coalesce("price", "Price"))) == [3, 5]
+    with pytest.raises(jr.SpecError, match="'Price'"):
+        read("in", columns=["price"]).collect()
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet"])
+def test_new_file_of_a_load_must_spell_columns_as_before(format):
+    pytest.importorskip("deltalake")
+    prices = jr.read("in", format, incremental=True).select("id", "price")
+    save_as(format, "first", {"id": 1, "price": 3})
+    prices.write_delta("table", mode="append", inline=True)
+    save_as(format, "second", {"id": 2, "Price": 5})
+    with pytest.raises(jr.SpecError, match=r"'Price' in .*in/second"):
+        prices.write_delta("table", mode="append", inline=True)
+
+
+# --- random tables ---------------------------------------------------------------------------------------------------
+
+
+def random_file(rng, rows, *, date_format, decimal):
+    """Return a table in a random layout."""
+    delimiter = rng.choice(",;\t|")
+    line_end = rng.choice(["\n", "\r\n"])
+    quoting = rng.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+    text = io.StringIO()
+    writer = csv.writer(text, delimiter=delimiter, lineterminator=line_end, quoting=quoting)
+    titles = [
+        "",
+        f"sep={delimiter}\n",
+        "Report\n",
+        "Report, final\n\n",
+        "# a\n# b\n",
+        f"Report{delimiter * 3}\n",
+        " \n",
+    ]
+    text.write(rng.choice(titles).replace("\n", line_end))
+    padding = rng.choice(["", " "]) if quoting == csv.QUOTE_MINIMAL else ""
+    writer.writerow(name + padding for name in rows[0])
+    for row in rows:
+        price = f"{row['price']:,.2f}" if rng.random() < 0.5 else f"{row['price']:.2f}"
+        if decimal == ",":
+            price = price.translate(str.maketrans(",.", ".,"))
+        writer.writerow([row["id"], row["note"], row["day"].strftime(date_format), price])
+        text.write(rng.choice(["", "", "", line_end, "  " + line_end]))
+    data = text.getvalue().encode(rng.choice(["utf-8", "utf-8", "utf-8-sig", "utf-16"]))
+    return gzip.compress(data) if rng.random() < 0.3 else data
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_random_table_in_random_layouts(seed, caplog):
+    rng = random.Random(seed)
+    notes = ["plain", "a, b", "c;d", "e|f", 'say "g"', "größer", "h\ti"]
+    days = rng.choice([5, 300])
+    rows = [
+        {
+            "id": number,
+            "note": rng.choice(notes),
+            "day": date(2025, 2, 1) + timedelta(rng.randrange(days)),
+            "price": rng.randrange(-5_000, 900_000) / 100,
+        }
+        for number in range(rng.randrange(3, 90))
+    ]
+    date_format = rng.choice(["%Y-%m-%d", "%d/%m/%Y", "%m/%d/%Y", "%d.%m.%Y", "%d %b %Y"])
+    decimal = rng.choice(".,")
+    files = rng.randint(1, 3)
+    Path("in").mkdir()
+    for number in range(files):
+        Path(f"in/{number}.csv").write_bytes(
+            random_file(rng, rows[number::files], date_format=date_format, decimal=decimal)
+        )
+
+    def read(**options):
+        settings = {"input.split_bytes": rng.choice([7, 60, 400, 1 << 20])}
+        return jr.read_csv("in", **options).sort(["day", "id"]).collect(inline=True, settings=settings)
+
+    expected = sorted(rows, key=lambda row: (row["day"], row["id"]))
+    if date_format[1] != "Y" and "%b" not in date_format and all(row["day"].day <= 12 for row in rows):
+        with pytest.raises(jr.SpecError, match=f"line .*date_format='{date_format}'"):
+            read()
+        assert read(date_format=date_format) == expected
+    else:
+        assert read() == expected
+        assert all("not splittable" in message for message in caplog.messages)
