@@ -18,6 +18,7 @@ from jobrunner.cli.output.stdio import unescaped_output
 from jobrunner.client.job import Job
 from jobrunner.engine.shipping.packing.local_modules import add_job_file
 from jobrunner.protocol.default_options import configured_options
+from jobrunner.protocol.run_options import TaskOptions, declared
 from jobrunner.support.errors import SpecError
 
 DEFAULT_NAME = "job"
@@ -44,12 +45,12 @@ def load_target(text: str) -> JobTarget:
         module = _from_module(source)
         label = source.rpartition(".")[2]
 
-    # The options that the user's code has passed to `configure`.
-    if ignored := ", ".join(configured_options()):
+    # Of the options that the user's code has passed to `configure`, only what its tasks need belongs to the job.
+    if ignored := ", ".join(option for option in configured_options() if option not in declared(TaskOptions)):
         logging.getLogger(__name__).warning("%s configures %s, but commands take only their flags", source, ignored)
     if name != DEFAULT_NAME:
         label = name
-    return JobTarget(_find_job(module, name, source), label)
+    return JobTarget(_find_job(module, name, source)._with_defaults(), label)
 
 
 def _split_target(text: str) -> tuple[str, str]:

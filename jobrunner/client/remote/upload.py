@@ -76,7 +76,7 @@ def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> "tuple[JobHan
 
     warn_of_other_hash_seed(request.graph)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
-    request = with_work(request)
+    request = with_work(request, cluster.settings)
     if running := _find_running(cluster, request):
         return running, None
 

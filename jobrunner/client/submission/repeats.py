@@ -49,7 +49,7 @@ def unless_repeated(
         if commit is None and is_object_store(request.output) and not request.graph.is_incremental:
             _prefetch_for_planning(request, settings, prefetch_calls)
         clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
-        request = with_work(request)
+        request = with_work(request, settings)
         _raise_if_committed(request, commit)
         try:
             yield request

@@ -1,4 +1,4 @@
-"""The digests of what a job with a `job_id` reads: its items, its filters, and the versions of its files.
+"""The digests of what a job with a `job_id` reads: its items, its filters, and the versions of its files and tables.
 
 They must be equal for a true repetition, also in another process or directory. So no order counts, since items may come
 from a set, and neither do the names of files. Small local inputs count by their content, because a scheduler's retry
@@ -13,7 +13,9 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.formats.provenance import Provenance
 from jobrunner.data.formats.source_kinds import listing_options
 from jobrunner.data.storage.filesystem import map_urls
 from jobrunner.data.storage.globs import ListingOptions
@@ -23,6 +25,7 @@ from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.shipping.loading.fingerprint import Fingerprinter
 from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import WORK_DIGEST_CHARS, Work
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -46,7 +49,7 @@ def unordered_digest(values: Iterable[object]) -> str:
     return hashlib.sha256(b"%d" % total).hexdigest()
 
 
-def with_work(request: JobRequest) -> JobRequest:
+def with_work(request: JobRequest, settings: Settings) -> JobRequest:
     """Return the request with its work in its key, if it has a key. Input that is gone is no error."""
     if request.key is None or request.key.work is not None:
         return request
@@ -54,6 +57,7 @@ def with_work(request: JobRequest) -> JobRequest:
     # Sets, because the optimizer may read a source several times.
     selection = set(request.graph.dataset_filters())
     files = set[InputFile]()
+    tables: dict[str, int] = {}
     for source in request.graph.sources:
         if source.incremental is None and not source.is_for_checks:
             provenance = source.provenance()
@@ -61,6 +65,9 @@ def with_work(request: JobRequest) -> JobRequest:
             urls = provenance.files if source.origin is None else provenance.earlier_files
             listings = map_urls(partial(_files_at, options=listing_options(source.format)), urls, urls=urls)
             files.update(chain.from_iterable(listings))
+            # The values include any pinned version, which later ones do not change.
+            if not provenance.values:
+                tables |= _table_versions(provenance, request, settings)
 
     # After `materialize`, a job may replace the files that it has read.
     output = f"{canonical_url(request.output)}/"
@@ -69,11 +76,23 @@ def with_work(request: JobRequest) -> JobRequest:
     versions = ((file_columns(file), _version_of(file, reads_content=reads_content)) for file in inputs)
     work = Work(
         selection=unordered_digest(selection)[:WORK_DIGEST_CHARS],
-        files=unordered_digest(versions)[:WORK_DIGEST_CHARS],
-        file_count=len(inputs),
+        files=unordered_digest(chain(versions, tables.values()))[:WORK_DIGEST_CHARS],
+        file_count=len(inputs) + len(tables),
         newest_ms=max([0, *(file.mtime_ns // 1_000_000 for file in inputs)]),
     )
     return replace(request, key=request.key.with_work(work))
+
+
+def _table_versions(provenance: Provenance, request: JobRequest, settings: Settings) -> dict[str, int]:
+    """Return the versions of the input tables by location. The output is left out, since the job itself changes it."""
+    # Unless the job is a repetition, its planning reports the error.
+    with suppress(SpecError):
+        versions = {table.location: table.version for table in (*provenance.latest_versions(), *provenance.snapshots)}
+        if versions:
+            committer, output_request = choose_output(request, settings)
+            versions.pop(committer.locate(output_request), None)
+        return versions
+    return {}
 
 
 def _files_at(url: str, options: ListingOptions) -> Sequence[InputFile]:

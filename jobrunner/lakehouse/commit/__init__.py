@@ -14,6 +14,7 @@ protocol.py     the transactions that publish or abort a job, and cleanup
 keys.py         how a table remembers the `job_id` of each job
 loaded_files.py the record of loaded files
 directory.py    the file operations, on a local disk or an object store
+protection.py   the mode, group and ACL of new data files
 merges.py       the files that a merge searches, and its conflicts with other writers
 new_keys.py     the conflicts of an append after `skip_existing`
 compaction.py   `compact`

@@ -20,6 +20,7 @@ from jobrunner.data.storage.permissions import (
 )
 from jobrunner.data.storage.protection import read_protection
 from jobrunner.data.storage.urls import is_local
+from jobrunner.lakehouse.commit.protection import TableProtection
 
 T = TypeVar("T")
 
@@ -71,6 +72,7 @@ class _LocalDirectory:
     def __init__(self, url: str) -> None:
         self.url = url
         self._disk = PosixDisk()
+        self._protection = TableProtection(url)
 
     def exists(self, path: str) -> bool:
         return exists(f"{self.url}/{path}")
@@ -95,7 +97,12 @@ class _LocalDirectory:
         return True
 
     def open_new(self, path: str) -> WritableFile:
-        return self._create(path, self._disk.open_new)
+        file = self._create(path, self._disk.open_new)
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(file.close)
+            self._protection.protect_new_file(path)
+            on_error.pop_all()
+        return file
 
     def _create(self, path: str, create: Callable[[str], T]) -> T:
         """Create a file and its parents. Retry if another job prunes the empty parents concurrently."""

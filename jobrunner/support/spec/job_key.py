@@ -18,7 +18,7 @@ class Work(msgspec.Struct, frozen=True):
     """What a job reads, beyond its paths."""
 
     selection: str  # A digest of the items, the filter expressions and the pinned versions of tables.
-    files: str  # A digest of the versions of the input files, except incremental ones.
+    files: str  # A digest of the versions of the input files and tables, except incremental ones.
     file_count: int
     newest_ms: int  # The latest modification time of those files, or 0.
 
@@ -28,7 +28,7 @@ class Work(msgspec.Struct, frozen=True):
             return "other items, filter expressions or table versions"
         are_some_gone = self.file_count < earlier.file_count and self.newest_ms <= earlier.newest_ms
         if self.files != earlier.files and not are_some_gone:
-            return "other versions of the input files"
+            return "other versions of the input files or tables"
         return ""
 
 

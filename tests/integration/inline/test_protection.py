@@ -5,6 +5,7 @@ import stat
 import struct
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
@@ -138,6 +139,41 @@ def test_rows_for_a_private_sqlite_file_are_staged_privately(tmp_path):
     url = f"sqlite:///{tmp_path}/db"
     staged = modes_while_writing(tmp_path, "db-jobrunner-*", lambda rows: rows.write_database(url, "pay", inline=True))
     assert staged == {0o700} and mode_of(tmp_path / "db") == 0o600
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "append"])
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_closed_partition_of_a_table_stays_closed_and_the_others_stay_open(tmp_path, mode, is_foreign):
+    deltalake = pytest.importorskip("deltalake")
+    if is_foreign:
+        deltalake.write_deltalake(tmp_path, pa.Table.from_pylist(ROWS), partition_by="team")
+    else:
+        jr.from_items(ROWS).write_delta(tmp_path, partition_by="team", inline=True)
+    (closed,) = tmp_path.rglob("team=a")
+    closed.chmod(0o700)
+
+    jr.from_items([*ROWS, {"team": "c", "pay": 3}]).write_delta(tmp_path, mode=mode, inline=True)
+    modes = {(path.name, mode_of(path)) for path in tmp_path.rglob("team=*")}
+    assert modes == {("team=a", 0o700), ("team=b", 0o755), ("team=c", 0o700)}
+
+
+@pytest.mark.parametrize("kind", ["delta", "iceberg"])
+def test_new_compacted_and_kept_files_of_a_table_are_as_closed_as_its_old_ones(tmp_path, monkeypatch, kind):
+    pytest.importorskip({"delta": "deltalake", "iceberg": "pyiceberg"}[kind])
+    monkeypatch.chdir(tmp_path)
+    table, options = ("pay", {}) if kind == "delta" else ("hr.pay", {"catalog": str(tmp_path / "lake")})
+
+    def append(values):
+        rows = jr.from_items(values).map(lambda value: {"pay": int(value)}, on_error="keep")
+        getattr(rows, f"write_{kind}")(table, mode="append", inline=True, **options)
+
+    append(["1"])
+    for file in tmp_path.rglob("*.parquet"):
+        file.chmod(0o640)
+    append(["2", "two"])
+    jr.compact(table, format=jr.Iceberg(**options) if options else None)
+    files = [*tmp_path.rglob("*.parquet"), *filter(Path.is_file, tmp_path.glob("**/*bad*/**/*"))]
+    assert len(files) >= 4 and set(map(mode_of, files)) == {0o640}
 
 
 def test_failed_first_job_leaves_the_protected_directory_of_a_table(tmp_path):

@@ -111,12 +111,31 @@ def test_materialize_needs_a_place_for_kept_records(tmp_path):
     assert [bad["record"] for bad in jr.open_output(tmp_path / "out", name="bad_records")] == ["x"]
 
 
+@pytest.mark.parametrize(("name", "expected"), [("rate_eu", 5), ("rate_us", 1), ("rates_eu", None), ("minimun", None)])
+def test_misspelt_parameter_is_refused_beside_a_computed_name(name, expected):
+    rates = jr.from_items(["eu"]).map(lambda region: max(jr.param(f"rate_{region}", 1), jr.param("minimum", 0)))
+    if expected is None:
+        with pytest.raises(jr.SpecError, match=name):
+            rates.collect(params={name: 5}, inline=True)
+    else:
+        assert rates.collect(params={name: 5}, inline=True) == [expected]
+
+
+def test_command_takes_what_the_file_has_configured_for_tasks(tmp_path):
+    (tmp_path / "job.py").write_text(
+        'import jobrunner as jr\njr.configure(depends_on=["rates"])\njob = jr.from_items([1]).to_job("jsonl")'
+    )
+    command = [sys.executable, "-m", "jobrunner", "run", "job.py", "--output", "out"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 2 and "names 'rates'" in done.stderr
+
+
 LOOKUP = """
-import sqlite3
+import {module}
 import jobrunner as jr
 
-CODES = sqlite3.connect(":memory:")
-CODES.execute("CREATE TABLE codes (code)")
+CODES = {module}.connect(":memory:")
+CODES.execute("CREATE TABLE codes (code INTEGER)")
 {at_import}
 
 def count(_):
@@ -129,11 +148,13 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("place", ["in_guard", "at_import"])
-def test_in_memory_database_must_be_filled_at_import(tmp_path, place):
+@pytest.mark.parametrize("module", ["sqlite3", "duckdb"])
+def test_in_memory_database_must_be_filled_at_import(tmp_path, place, module):
+    pytest.importorskip(module)
     statements = {"at_import": "pass", "in_guard": "pass", place: 'CODES.execute("INSERT INTO codes VALUES (1)")'}
-    (tmp_path / "job.py").write_text(LOOKUP.format(**statements))
+    (tmp_path / "job.py").write_text(LOOKUP.format(module=module, **statements))
     done = subprocess.run([sys.executable, "job.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
     if place == "at_import":
         assert done.stdout == "[1]\n", done.stderr
     else:
-        assert done.returncode and "in-memory SQLite" in done.stderr and "setup()" in done.stderr
+        assert done.returncode and "in-memory database" in done.stderr and "setup()" in done.stderr

@@ -3,6 +3,7 @@
 import datetime
 import os
 import shutil
+from functools import partial
 
 import pyarrow as pa
 import pytest
@@ -105,6 +106,34 @@ def test_new_incremental_files_wait_for_the_next_key(landing, tmp_path):
     new.write_delta(tmp_path / "t", mode="append", job_id="night", inline=True)
     (landing / "c.csv").write_text("n\n3\n")
     assert new.write_delta(tmp_path / "t", mode="append", job_id="night", inline=True).report.rows_inserted == 2
+
+
+@pytest.mark.parametrize("kind", ["delta", "iceberg"])
+def test_newer_version_of_an_input_table_is_refused(write, tmp_path, kind):
+    pytest.importorskip({"delta": "deltalake", "iceberg": "pyiceberg"}[kind])
+    table, options = (tmp_path / "t", {}) if kind == "delta" else ("a.t", {"catalog": str(tmp_path / "lake")})
+    append = partial(getattr(NUMBERS, f"write_{kind}"), table, mode="append", inline=True, **options)
+    read = partial(getattr(jr, f"read_{kind}"), table, **options)
+    append()
+    assert [write(read()) for _ in range(2)] == ["committed", "already committed"]
+
+    # A job's own commit is no change to its input.
+    double = partial(getattr(read(), f"write_{kind}"), table, mode="append", job_id="double", inline=True, **options)
+    assert [double().report.outcome for _ in range(2)] == ["committed", "already committed"]
+    with pytest.raises(jr.SpecError, match="input files or tables"):
+        write(read())
+
+
+def test_pinned_or_deleted_table_can_be_repeated(write, tmp_path):
+    pytest.importorskip("deltalake")
+    for outcome in ("committed", "already committed"):
+        NUMBERS.write_delta(tmp_path / "t", mode="append", inline=True)
+        assert write(jr.read_delta(tmp_path / "t", version=0)) == outcome
+
+    shutil.rmtree(tmp_path / "out")
+    write(jr.read_delta(tmp_path / "t"))
+    shutil.rmtree(tmp_path / "t")
+    assert write(jr.read_delta(tmp_path / "t")) == "already committed"
 
 
 def test_key_without_work_matches_any_and_overlapping_runs_compare_theirs():

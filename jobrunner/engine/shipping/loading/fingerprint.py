@@ -45,9 +45,25 @@ _KERNEL_MODULES = ("ipykernel.", "IPython.terminal.", "marimo._runtime.context."
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
 
+_DUCKDB_TABLES = """
+    SELECT format('"{}"."{}"."{}"', database_name, schema_name, replace(table_name, '"', '""'))
+    FROM duckdb_tables() JOIN duckdb_databases() USING (database_name) WHERE path IS NULL
+"""
+
 
 def _memory_writes(value: Any) -> int:
-    """Count the changes to the rows and the schema of a SQLite database without a file. Return 0 for other values."""
+    """Return a number that changes with a SQLite or DuckDB database without a file, or 0 for other values."""
+    duckdb = sys.modules.get("duckdb")
+    if duckdb is not None and isinstance(value, duckdb.DuckDBPyConnection):
+        # A cursor leaves the connection's pending result alone. The connection may be closed.
+        with contextlib.suppress(duckdb.Error), value.cursor() as cursor:
+            tables = [name for (name,) in cursor.execute(_DUCKDB_TABLES).fetchall()]
+            # DuckDB does not count its changes.
+            digests = (
+                cursor.execute(f"SELECT sum(hash(t)) FROM (SELECT row(*COLUMNS(*)) t FROM {name})").fetchone()
+                for name in tables
+            )
+            return sum(1 + (digest or 0) for (digest,) in digests) % 2**63
     sqlite = sys.modules.get("sqlite3")
     if sqlite is None or not isinstance(value, sqlite.Connection):
         return 0

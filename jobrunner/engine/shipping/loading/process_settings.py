@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.engine.shipping.loading.importing import warn
 from jobrunner.engine.shipping.variables import set_variables, unshared
 from jobrunner.support.bytecode import (
     lookups,
 )
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.system import portability
 
 _DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
@@ -43,7 +43,10 @@ def _write_locale(locale: ModuleType, values: dict[str, str]) -> None:
         try:
             locale.setlocale(getattr(locale, category), name)
         except locale.Error:
-            warn(f"the submitter's locale {name} is not installed on this worker, so tasks do not use it")
+            raise NonRetryableError(
+                f"the program has set the locale {name}, which is not installed on a worker; install it there, or "
+                'call locale.setlocale(locale.LC_ALL, "C") before the job'
+            ) from None
 
 
 def _read_locale(locale: ModuleType) -> dict[str, str]:

@@ -322,9 +322,9 @@ class _Restorer(Fingerprinter):
         # Unlike a lock, a connection may have been opened with the default of a variable that this worker lacks.
         if self.handle is not None and self.handle.__module__ != "_thread":
             refuse_missed()
-        if self.memory_writes < value.memory_writes:
+        if value.memory_writes not in (0, self.memory_writes):
             raise NonRetryableError(
-                f"{value.name} has an in-memory SQLite database that the program changed after its import, which tasks "
+                f"{value.name} has an in-memory database that the program changed after its import, which tasks "
                 "would not see; fill it at the module's top level or in setup(), or keep it in a file"
             )
 

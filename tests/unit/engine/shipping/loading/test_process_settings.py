@@ -5,6 +5,7 @@ import os
 import pytest
 
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_variables
+from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.system import portability
 
 NAME = "BY_GLOBAL"
@@ -35,7 +36,6 @@ def test_nothing_is_shipped_if_the_initial_environment_is_unknown(monkeypatch: p
     assert read_variables([lambda: os.getenv("PASSWORD")]) == {}
 
 
-def test_missing_locale_triggers_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr("jobrunner.engine.shipping.loading.importing.import_warnings", set())
-    apply_settings({"locale": {"LC_TIME": "xx_XX.UTF-8"}})
-    assert "locale xx_XX.UTF-8 is not installed" in capsys.readouterr().err
+def test_missing_locale_is_refused() -> None:
+    with pytest.raises(NonRetryableError, match="xx_XX"):
+        apply_settings({"locale": {"LC_TIME": "xx_XX.UTF-8"}})
