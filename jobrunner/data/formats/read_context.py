@@ -84,6 +84,7 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
     recorded: Mapping[str, pa.DataType] = {}  # The types that earlier loads of this source have inferred.
     deciding: frozenset[str] = frozenset()  # The columns that must not be absent, since they decide which rows survive.
+    texts: frozenset[str] = frozenset()  # The columns that `.str` methods read, for which no notation is inferred.
     notations: Mapping[str, str] = {}  # The date formats and decimal marks that earlier loads have inferred.
 
     def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 
 from jobrunner.data.formats.read_context import AmbiguousText, warn_once
 from jobrunner.dataset.expressions.tree import Call, Expression, columns_in, walk
-from jobrunner.dataset.plan.graph import Node, PlanEdge
+from jobrunner.dataset.plan.graph import InputUse, Node, PlanEdge, trace_back
 from jobrunner.dataset.plan.lineage import Derivation
 from jobrunner.support.errors import SpecError
 
@@ -16,11 +16,24 @@ _ORDERING_CALLS = frozenset({"<", "<=", ">", ">=", "min_horizontal", "max_horizo
 _CHOOSING_CALLS = frozenset({"fill_null", "coalesce"})
 
 
+def columns_read_as_text(root: Node) -> dict[Node, set[str]]:
+    """Return the columns of each node that a later `.str` method reads. Whoever parses a column needs its text."""
+
+    def step(edge: PlanEdge, names: Set[str]) -> Set[str]:
+        calls = (call for call in _calls_of(edge.use) if call.name.startswith("str."))
+        return edge.lineage.copied_from(names).union(*(columns_in(call.operands[0]) for call in calls))
+
+    return trace_back(root, set(), step)
+
+
+def _calls_of(use: InputUse) -> Iterator[Call]:
+    return (call for key in use.reads for value in key.values for call in walk(value) if isinstance(call, Call))
+
+
 def check_order_of(node: Node, inputs: list[AmbiguousColumns]) -> None:
     """Raise SpecError if a node orders such a column. Only warn if the column may well be text."""
     for use, columns in zip(node.uses, inputs, strict=True):
-        calls = (call for key in use.reads for value in key.values for call in walk(value))
-        compared = (call.operands for call in calls if isinstance(call, Call) and call.name in _ORDERING_CALLS)
+        compared = (call.operands for call in _calls_of(use) if call.name in _ORDERING_CALLS)
         ordered = [*use.ranked, *(operand for operands in compared for operand in operands)]
         for text in (text for expression in ordered for text in _carried_by(expression, columns)):
             if text.has_wrong_order:

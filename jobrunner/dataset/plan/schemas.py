@@ -13,12 +13,20 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.data.formats.read_context import ExpectedColumns
 from jobrunner.data.formats.scans import UnreadableSourceError
+from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.dataset.expressions.tree import Expression
-from jobrunner.dataset.plan.ambiguous_text import AmbiguousColumns, check_order_of, explain, passed_on
+from jobrunner.dataset.plan.ambiguous_text import (
+    AmbiguousColumns,
+    check_order_of,
+    columns_read_as_text,
+    explain,
+    passed_on,
+)
 from jobrunner.dataset.plan.graph import (
     HIDDEN_PREFIX,
     InputRole,
@@ -234,6 +242,8 @@ def _add_schemas(
     hints: Mapping[Node, list[Expression]],
 ) -> None:
     ambiguous: dict[Node, AmbiguousColumns] = {}
+    has_csv = any(isinstance(node.source.format, CsvOptions) for node in reads_of(plan.root))
+    texts = columns_read_as_text(plan.root) if has_csv else {}
     for node in topological(plan.root):
         scan = None
         if isinstance(node, ReadNode):
@@ -242,7 +252,7 @@ def _add_schemas(
                     node.source,
                     settings,
                     incremental=node.incremental,
-                    expected=node.expected,
+                    expected=replace(node.expected or ExpectedColumns(), texts=frozenset(texts.get(node, ()))),
                     hints=hints.get(node, ()),
                     pending_listing=listings.get(node),
                 )

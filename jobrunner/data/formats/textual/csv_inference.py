@@ -98,6 +98,9 @@ class _Inference:
             if suits(stated, known_type) if known_type is not None else fits(texts.drop_null(), stated):
                 return stated
 
+        if name in self._expected.texts:
+            return ""
+
         proven = ""
         if inferred == pa.string():
             column = TextColumn(name, texts)
@@ -152,7 +155,7 @@ class _Inference:
             if is_parsed_later or (has_wrong_order and name in expected.sequences):
                 raise SpecError(f"input: {message}")
             self.result.ambiguous[name] = AmbiguousText(message, has_wrong_order)
-            is_suspicious = found.is_single or not found.may_be_codes
+            is_suspicious = (found.is_single or not found.may_be_codes) and name not in expected.texts
             if is_suspicious and not spellings and expected.recorded.get(name) != pa.string():
                 warn_once(message)
 

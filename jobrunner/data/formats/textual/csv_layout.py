@@ -45,6 +45,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     delimiter: str
     skipped_lines: int = 0  # The lines above the header, or above the first row if there is none.
     skips_spaces: bool = False  # The spaces after a delimiter are no part of the field.
+    is_padded: bool = False  # Neither are the spaces before it, as in columns that are aligned.
     first_row: Sequence[str] = ()
     inferred: Sequence[str] = ()  # What no option has stated, for the log.
     doubt: str = ""  # Another layout that is possible, for a warning. It starts with the line.
@@ -130,6 +131,7 @@ def find_layout(lines: Sequence[str], options: CsvOptions, *, default_delimiter:
         delimiter=delimiter,
         skipped_lines=line,
         skips_spaces=skips_spaces,
+        is_padded=skips_spaces and all(cell.endswith(" ") for cell in cells[:-1]),
         first_row=names,
         inferred=inferred,
         doubt=_doubt_about_header(table, lines, options) or table.doubt,
@@ -168,8 +170,9 @@ def _best_table(lines: Sequence[str], start: int, options: CsvOptions, delimiter
     problem = f"line {best.rows[0].line + 1}: both {best.delimiter!r} and {rival.delimiter!r} could separate the fields"
     if best is not default:
         raise LayoutError(f"{problem}; say which with delimiter=")
-    if rival.delimiter == ";" and _count_values(rival) > _count_values(best):
-        best = rival  # The commas are those of decimals.
+    has_decimal_commas = any("," in value for value in _values_of(rival))
+    if rival.delimiter == ";" and has_decimal_commas and len(_values_of(rival)) >= len(_values_of(best)):
+        best = rival
     return msgspec.structs.replace(best, doubt=f"{problem}; it is read with delimiter={best.delimiter!r}")
 
 
@@ -193,8 +196,8 @@ def _has_as_row(table: _Table, later: _Table) -> bool:
     return is_row and table.regularity > 0.5 and len(first.cells) >= len(header.cells)
 
 
-def _count_values(table: _Table) -> int:
-    return sum(bool(VALUE.fullmatch(cell)) for row in table.rows for cell in row.cells)
+def _values_of(table: _Table) -> list[str]:
+    return [cell for row in table.rows for cell in row.cells if VALUE.fullmatch(cell)]
 
 
 def _rows(lines: Sequence[str], start: int, options: CsvOptions, delimiter: str) -> Iterator[_Row]:
@@ -228,21 +231,25 @@ def _table(lines: Sequence[str], start: int, options: CsvOptions, delimiter: str
     header = rows[number]
     table = _Table(delimiter, rows[number:])
     above = [row for row in rows[:number] if row.filled]
-    is_set_apart = not above or header.line > above[-1].end
+    is_double_spaced = len(table.rows) > 1 and table.rows[1].line > header.end
+    is_set_apart = not above or (header.line > above[-1].end and not is_double_spaced)
     if table.regularity <= 0.5 or not all(_may_be_title(row, header, is_set_apart=is_set_apart) for row in above):
         return whole
 
     # A single column of lists such as `red;blue` must not lose its header, even if its first value is missing.
     could_be_one_column = delimiter != "," and bool(above) and all(len(row.cells) == 1 for row in rows[:number])
     is_marked = is_set_apart and not could_be_one_column and (len(table.rows) > 1 or len(above) < 4)
-    are_comments = all(_is_comment(row) and row.filled != header.filled for row in above)
+    # A header may start with # too.
+    could_be_header = any(len(row.cells) == len(header.cells) and row.filled >= header.filled for row in above)
     has_only_names = not any(map(VALUE.fullmatch, header.cells))
-    if (is_marked or are_comments) and not VALUE.fullmatch(header.cells[0]):
+    if (is_marked or all(map(_is_comment, above))) and not could_be_header and not VALUE.fullmatch(header.cells[0]):
         return table
     if not has_only_names:
         return whole
     if any(name and name not in NULL_SPELLINGS for name, _ in _value_columns(table.rows)):
         return table
+    if could_be_header:
+        return whole
 
     options_to_pass = f"skip_rows={header.line}, delimiter={delimiter!r}"
     doubt = f"line {header.line + 1} may be the header; if so, pass {options_to_pass}, and otherwise header=True"
@@ -261,7 +268,10 @@ def _first_full_row(rows: Sequence[_Row]) -> int:
 
 
 def _is_comment(row: _Row) -> bool:
-    return row.cells[0].startswith("#") and row.cells[0] != "#"
+    """Return True for a row such as `# Exported today`, or `Account:,123`."""
+    first = row.cells[0]
+    is_label = first.endswith(":") and not row.cells[-1].endswith(":")
+    return is_label or (first.startswith("#") and first != "#")
 
 
 def _may_be_title(row: _Row, header: _Row, *, is_set_apart: bool) -> bool:

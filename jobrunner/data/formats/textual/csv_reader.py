@@ -209,8 +209,8 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             return None
         if self._has_misquoted_row and not self._lines_are_rows():
             return None
-        # Arrow cannot skip spaces before a quote.
-        if self.layout.skips_spaces and options.quote and options.quote.encode() in data:
+        # Arrow cannot skip spaces, and only those at the start of unquoted fields have been removed.
+        if self.layout.is_padded or (self.layout.skips_spaces and options.quote and options.quote.encode() in data):
             return None
 
         # Arrow would drop these bytes, but only at the start of a file are they no text.

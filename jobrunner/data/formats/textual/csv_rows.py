@@ -407,6 +407,8 @@ class CsvRowReader(LineReader):
     def _parse_rows(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into rows with one field per column. Raises BadInput."""
         rows: list[list[Any]] = self._split_rows(text)
+        if self.layout.is_padded:
+            rows = [[field.rstrip(" ") for field in row] for row in rows]
         if self._empty_is_null:
             rows = self._with_nulls(rows, text)
 

@@ -27,7 +27,7 @@ _SPREADSHEET_ERROR = re.compile(r"#[A-Z/0]+[!?]?|#+")
 _YEAR = r"((1[6-9]|2[0-2])\d\d|9999)"
 _TIME = r"((,? |T)\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?)?"
 _MONTH = r"(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
-_DAY_AND_MONTH = rf"\d\d?[/.-]\d\d?[/.-]|\d\d?[ -]{_MONTH}[ -]|{_MONTH} \d\d?,? "
+_DAY_AND_MONTH = rf"\d\d?[/.-]\d\d?[/.-]|\d\d?\.?[ -]\pL{{3,9}}\.?[ -]|{_MONTH} \d\d?,? "
 _SHORT_DATE = rf"\d\d?/\d\d?/\d\d|\d\d\.\d\d\.\d\d|\d\d-\d\d-\d\d|\d\d?[ -]{_MONTH}[ -]\d\d"
 _DATE = rf"^(({_DAY_AND_MONTH}){_YEAR}|{_YEAR}[/.-]\d\d?[/.-]\d\d?|{_SHORT_DATE}){_TIME}$"
 _ISO_FORMAT = "%Y-%m-%d"
@@ -61,6 +61,9 @@ class TextColumn:
             if len(fitting) == 1 and not pc.match_substring(self._values, fitting[0]).true_count:
                 return ""
         if not fitting and not has_date_format and self._is_mostly(_DATE):
+            # Every format accepts ISO dates, whose hours or days may only lack a leading zero.
+            if fits(self._values, _ISO_FORMAT):
+                return _ISO_FORMAT
             fitting = [format for format in DATE_FORMATS if fits(self._values, format)]
         return fitting[0] if len(fitting) == 1 else ""
 
@@ -72,8 +75,8 @@ class TextColumn:
     def ambiguity(self, *, decimal: str, date_format: str) -> Ambiguity | None:
         """Return why a column of text looks like something else, or None if it does not."""
         if self._is_mostly(_DATE):
-            formats = [date_format] if date_format else [*DATE_FORMATS, *(f.replace("Y", "y") for f in DATE_FORMATS)]
-            return self._ambiguity_among([_ISO_FORMAT, *formats], pa.timestamp("us"), kind="date")
+            formats = [_ISO_FORMAT, date_format, *DATE_FORMATS, *(format.replace("Y", "y") for format in DATE_FORMATS)]
+            return self._ambiguity_among(list(dict.fromkeys(filter(None, formats))), pa.timestamp("us"), kind="date")
         if self._is_mostly(_AMOUNT) and not pc.match_substring_regex(self._values, _IDENTIFIER).true_count:
             return self._ambiguity_among([decimal] if decimal else [".", ","], pa.float64(), kind="number")
         return None
@@ -117,22 +120,23 @@ class TextColumn:
         markers = python_values(words[:_PROBE_ROWS])
         unknown = [text for text in markers if text not in NULL_SPELLINGS and not _SPREADSHEET_ERROR.fullmatch(text)]
         may_be_codes = len(unknown) > 1 or any(character.isdigit() for text in unknown for character in text)
-        if kind == "date" and len(rows) == len(self._values):
-            return None
+        may_be_codes |= kind == "date" and 2 * len(rows) > len(self._values)
 
         advice = f"correct the file, or pass {declare} and on_error='skip' to drop such rows"
         if len(markers) == len(odd_values) <= len(NULL_SPELLINGS):
             advice = f"pass null_values={markers} to read it as None, or {advice}"
         elif 2 * len(rows) > len(self._values):
-            advice = "convert the column with .str.replace_all() and .cast()"
-        if rows.tolist() == [0]:
+            advice = (
+                f"convert the column with .str.replace_all() and {'.cast()' if kind == 'number' else '.str.to_date()'}"
+            )
+        if rows.tolist() == [0] and unknown:
             advice = f"if this line is the header, pass skip_rows=; otherwise {advice}"
         is_same_length = len(pc.binary_length(self._values.filter(are_numbers(self._values))).unique()) == 1
         has_digits_only = not pc.match_substring_regex(self._values, r"^-\d|\d[.,]\d").true_count
-        keeps_order = best[0] == _ISO_FORMAT or (is_same_length and has_digits_only and len(words) == len(odd_values))
+        keeps_order = kind == "number" and is_same_length and has_digits_only and len(words) == len(odd_values)
         return Ambiguity(
             row=int(rows[0]),
-            problem=f"is not a {kind} like the others",
+            problem=f"cannot be read as a {kind}",
             advice=advice,
             may_be_codes=may_be_codes,
             is_single=len(odd_values) == 1,

@@ -48,6 +48,8 @@ def values_of(dataset):
         "Inventory, hall 2\n\nitem;stock\nbolt;4\nnut;17\n",
         "Inventory,\n,\nitem,stock\nbolt,4\nnut,17\n",
         "# from, the, scanner\n# hall 2\nitem,stock\nbolt,4\nnut,17\n",
+        "Hall:;2\n\nitem;stock\nbolt;4\nnut;17\n",
+        "item | stock\nbolt | 4\nnut  | 17\n",
         "  \n item ,stock\nbolt,4\n \t\nnut,17\n  ",
         'item, stock\n"bolt", 4\nnut,   "17"\n',
     ],
@@ -67,6 +69,8 @@ def test_layout_is_inferred_by_datasets_and_jobs(text, caplog):
         ("sizes\nS;M\nM;L\n", {}, {"sizes": "S;M"}),
         ("sizes\n\nS;M\nM;L\n", {}, {"sizes": None}),
         (",size\nhat,none\ncap,5\nbag,6\n", {}, {"f0": "hat", "size": "none"}),
+        ("#id,a,b\nx,,y\nz,u,v\n", {}, {"#id": "x", "a": None, "b": "y"}),
+        (",size\n\nhat,S\n\ncap,M\n", {}, {"f0": "hat", "size": "S"}),
         ("#,size\na,S\nb,M\n", {}, {"#": "a", "size": "S"}),
         ('" a",b\n x,y\n', {}, {" a": " x", "b": "y"}),
         ("town,2025,2026\nGraz,1,2\n", {}, {"town": "Graz", "2025": 1, "2026": 2}),
@@ -153,6 +157,7 @@ def test_too_many_columns_and_too_deep_nesting_are_refused():
         (["13.1.2025", "2.3.2025"], {}, [date(2025, 1, 13), date(2025, 3, 2)]),
         (["1/13/2025 1:05 PM", "2/3/2025"], {}, [datetime(2025, 1, 13, 13, 5), datetime(2025, 2, 3)]),
         (["5 May 2025", "6 June 2025"], {}, [date(2025, 5, 5), date(2025, 6, 6)]),
+        (["2025-3-2"], {}, [date(2025, 3, 2)]),
         (["02/03/25"], {"date_format": "%d/%m/%y"}, [date(2025, 3, 2)]),
         (["20250302"], {"date_format": "%Y%m%d"}, [date(2025, 3, 2)]),
     ],
@@ -171,6 +176,7 @@ def test_notation_is_read_if_stated_or_proven(texts, options, expected):
         (["7", "1.250"], "line 3.*'1.250'.*decimal=','"),
         (["1,250", "7"], "line 2.*'1,250'.*decimal="),
         (["02/03/2025", "01/04/2025"], "line 2.*date_format='%d/%m/%Y' or date_format='%m/%d/%Y'"),
+        (["2025-03-02", "later", "2025-03-01"], "line 3.*'later'"),
         (["13/03/25", "01/04/25"], "line 2.*date_format='%d/%m/%y'"),
         (["13/03/2025", "31/02/2025", "14/03/2025"], "line 3.*'31/02/2025'"),
     ],
@@ -204,6 +210,13 @@ def test_ambiguous_column_is_passed_on_but_never_ordered(texts, message, caplog)
 )
 def test_codes_are_sorted_as_text(texts):
     assert values_of(column(texts).sort("x")) == sorted(texts)
+
+
+def test_column_that_the_job_parses_itself_stays_text(caplog):
+    days = column(["13/03/2025"]).rename({"x": "day"}).select(x=jr.col("day").str.to_date("%d/%m/%Y"))
+    assert values_of(days) == [date(2025, 3, 13)]
+    assert values_of(column(["2,5"]).select(x=jr.col("x").str.replace_all(",", ".").cast("float64")).sort("x")) == [2.5]
+    assert not caplog.messages
 
 
 def test_value_in_another_notation_is_a_bad_record():
