@@ -516,7 +516,8 @@ class Agent:
                     await self._import_modules(start, plan)
                 elif ENV_BLOB in plan.large_blobs:
                     # A job that was restored from a backup lacks the blob, but must still clean up.
-                    with contextlib.suppress(RequestRefused):
+                    tolerated = (ClusterUnavailable, RequestRefused) if start.kind is TaskKind.CLEANUP else ()
+                    with contextlib.suppress(*tolerated):
                         await self._artifacts.large_blob(plan.job, plan.large_blobs[ENV_BLOB])
                 await self._artifacts.fetch_listing(start, plan)
                 await self._artifacts.load_outputs(start)
