@@ -79,7 +79,9 @@ class PartCopier(msgspec.Struct, frozen=True):
                     else:
                         _copy_content(part, writer)
                     writer.records = file.records
-                    writer.types = file.types
+                    # A task without records has written its empty part as one of pairs.
+                    has_become_rows = schema and is_row_schema(schema) and file.types and not is_row_schema(file.types)
+                    writer.types = "{}" if has_become_rows else file.types
                     # Only the first file of an output has a schema.
                     writer.schema = file.schema and (schema or file.schema)
                     finish(writer)
