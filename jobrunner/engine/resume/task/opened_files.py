@@ -61,6 +61,7 @@ _READ_TABLE = "they read a table or a remote output with open_output, which shou
 _JOBRUNNER_IO_PATHS = (
     "data/",
     "commit/",
+    "lakehouse/",
     "engine/resume/",
     "engine/runtime/finished_work.py",
     "engine/runtime/temporary_files.py",
