@@ -209,7 +209,7 @@ class InputSection(Section):
         ge=1024,
         le=1_610_612_736,
         description="maximum line length; a longer line fails the attempt; a line needs up to 6 times its size in "
-        "memory",
+        "memory, and a quoted CSV field 12 times",
     )
     bad_records: Literal["fail", "skip", "keep"] = Field(
         default="fail",
