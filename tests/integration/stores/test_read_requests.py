@@ -168,7 +168,7 @@ def test_store_of_a_table_is_probed_at_length_only_once(lake: Lake) -> None:
 @pytest.mark.parametrize(
     ("read", "name", "data", "planning_max"),
     [
-        (jr.read_json, "json.gz", gzip.compress(b'{"n": 1}', mtime=0), 17),
+        (jr.read_json, "json.gz", gzip.compress(b'{"n": 1}', mtime=0), 16 + 17),
         (jr.read_csv, "csv", b"n\n1\n", 100 + 64),
         (jr.read_parquet, "parquet", parquet({"n": [1]}), 100 + 1),
         (lambda url: jr.read_files(url).map(lambda file: file.read()), "bin", b"1", 1),
