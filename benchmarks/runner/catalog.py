@@ -28,6 +28,7 @@ MODULES = {
     "shapes": "benchmarks.tables.shapes",
     "merge": "benchmarks.tables.merge",
     "aging": "benchmarks.tables.aging",
+    "iceberg-day": "benchmarks.tables.iceberg_day",
     "postgres": "benchmarks.tables.postgres",
     "s3": "benchmarks.tables.s3",
     "latency": "benchmarks.cluster.latency",

@@ -22,14 +22,14 @@ _IGNORED_ERRORS = (*NOT_FOUND_ERRORS, IsADirectoryError, PermissionError, Corrup
 _TABLE_FIX = 'write to the table itself, for example with {}(mode="append"), or choose a directory outside it'
 
 
-def refuse_nested(output: str) -> None:
+def refuse_nested(output: str, *, is_table: bool = False) -> None:
     """Raise SpecError if an ancestor of this canonical URL is an output or a table. Raises OSError."""
     ancestors = []
     checks = []
     parent, _, child = output.rpartition("/")
     while parent and not parent.endswith("/"):
         ancestors += [parent, parent]  # Once for each of the two checks.
-        checks += [partial(_describe_output, parent), partial(_describe_table, parent, child)]
+        checks += [partial(_describe_output, parent), partial(_describe_table, parent, child, is_table=is_table)]
         parent, _, child = parent.rpartition("/")
     for ancestor, description in zip(ancestors, concurrently(output, *checks), strict=True):
         if description:
@@ -42,12 +42,16 @@ def _describe_output(url: str) -> str:
     return ""
 
 
-def _describe_table(url: str, child: str) -> str:
+def has_iceberg_metadata(url: str) -> bool:
+    return any(name.endswith(".metadata.json") for name in list_names(f"{url}/metadata"))
+
+
+def _describe_table(url: str, child: str, *, is_table: bool) -> str:
     # A vacuum skips hidden directories.
     if not is_hidden(child) and list_names(f"{url}/_delta_log"):
         return f"a Delta table; {_TABLE_FIX.format('Delta')}"
-    # An unrelated directory named metadata may be large, so list it only if `child` looks like table data.
+    # An unrelated directory named metadata may be large, so list it only for a table, or for what looks like its data.
     is_data = child == "data" or "=" in child
-    if is_data and any(name.endswith(".metadata.json") for name in list_names(f"{url}/metadata")):
+    if (is_table or is_data) and has_iceberg_metadata(url):
         return f"an Iceberg table; {_TABLE_FIX.format('Iceberg')}"
     return ""

@@ -11,7 +11,7 @@
 
 The runner imports none of them. It finds them by name, in `data.formats.registry` and `commit.registry`.
 
-May use: `commit` and the packages below it. No connector uses another.
+May use: `lakehouse`, `commit` and the packages below that. No connector uses another.
 Start reading at `delta/format.py`.
 """
 

@@ -35,7 +35,7 @@ REQUIREMENTS = {
     "warc": ("warcio>=1.8.2",),
     "polars": ("polars>=2.2,<2.3",),
     "delta": ("deltalake>=1.7", *_ARROW_27),
-    "iceberg": ("pyiceberg[sql-sqlite]>=0.12,<0.13", *_ARROW_27),
+    "iceberg": ("pyiceberg[snappy,sql-sqlite]>=0.12,<0.13", *_ARROW_27),
     "postgresql": ("psycopg[binary]>=3.3.11", *_ARROW_27),
     "sqlite": _ARROW_27,
     "zookeeper": ("kazoo>=2.11",),

@@ -20,9 +20,10 @@ from pyiceberg.table.update.snapshot import _FastAppendFiles
 
 import jobrunner as jr
 from jobrunner.lakehouse.commit import loaded_files
-from jobrunner.lakehouse.format import parquet_source
+from jobrunner.lakehouse.format import formats
 from tests.contract.connectors.test_table_evolution import add_column
-from tests.contract.connectors.test_table_reading import add_deletes, append
+from tests.contract.connectors.test_table_reading import append
+from tests.support.formats.iceberg_deletes import delete_keys
 from tests.support.formats.tables import KINDS, Lake, Row, before_next_commit, in_order
 
 OLD = [{"day": "a", "n": 1}]
@@ -124,7 +125,7 @@ def test_table_that_changes_between_two_scans_of_a_job(iceberg: Lake, monkeypatc
     # Scans with equal addresses would share one snapshot.
     alias = iceberg.catalog | {"echo": "false"}
     both = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog).union(jr.read_iceberg(iceberg.name, catalog=alias))
-    load_snapshot = parquet_source.load_snapshot
+    load_snapshot = formats.load_snapshot
 
     def load_and_append(*arguments: Any) -> object:
         monkeypatch.undo()
@@ -132,7 +133,7 @@ def test_table_that_changes_between_two_scans_of_a_job(iceberg: Lake, monkeypatc
         append(iceberg, pa.Table.from_pylist(NEW))
         return snapshot
 
-    monkeypatch.setattr(parquet_source, "load_snapshot", load_and_append)
+    monkeypatch.setattr(formats, "load_snapshot", load_and_append)
     with pytest.raises(jr.SpecError, match="changed while the job was planned: run the job again"):
         load(iceberg, both, "overwrite")
     load(iceberg, both, "overwrite")
@@ -197,6 +198,21 @@ def test_lost_record_of_loaded_files_is_restored(delta: Lake, landing: Path, tmp
     shutil.copytree(backup, record, dirs_exist_ok=True)
     load(delta, source)
     assert delta.rows() == OLD + NEW
+
+
+def test_lost_record_of_loaded_files_is_replaced_without_losing_rows(lake: Lake, landing: Path) -> None:
+    source = jr.read_parquet(landing, incremental=True)
+    load(lake, source)
+    shutil.rmtree(Path(lake.location, "_jobrunner"))
+    pq.write_table(pa.Table.from_pylist(NEW), landing / "new.parquet")
+    with pytest.raises(jr.SpecError, match=rf"lost its record .* rows.union\(jr.read_{lake.kind}\(table\)\)"):
+        load(lake, source)
+
+    (landing / "old.parquet").unlink()
+    table = jr.read_delta(lake.name) if lake.kind == "delta" else jr.read_iceberg(lake.name, catalog=lake.catalog)
+    load(lake, source.union(table), "overwrite")
+    load(lake, source)
+    assert lake.rows() == OLD + NEW
 
 
 def test_incremental_load_needs_another_mode(delta: Lake, landing: Path) -> None:
@@ -311,14 +327,12 @@ def test_iceberg_source_that_is_partitioned_by_a_double(iceberg: Lake, tmp_path:
     assert iceberg.read() == rows.to_pylist()
 
 
-def test_iceberg_source_with_equality_deletes(iceberg: Lake) -> None:
-    append(iceberg, pa.table({"n": [1, 2]}))
-    add_deletes(iceberg, pa.table({"n": [1]}), manifest.DataFileContent.EQUALITY_DELETES)
-    with pytest.raises(jr.SpecError, match="compact the table"):
+def test_iceberg_source_with_equality_deletes_on_a_nested_field(iceberg: Lake) -> None:
+    append(iceberg, pa.table({"key": [{"n": 1}, {"n": 2}]}))
+    delete_keys(iceberg.table(), pa.table({"key": [{"n": 1}]}), ids=[2])
+    with pytest.raises(jr.SpecError, match=r"nested field.*compact the table.*dangling delete files"):
         iceberg.read()
     drop_manifests(iceberg, manifest.ManifestContent.DATA)
-    append(iceberg, pa.table({"n": [2]}))
-    with pytest.raises(jr.SpecError, match="remove its dangling delete files"):
-        iceberg.read()
     drop_manifests(iceberg, manifest.ManifestContent.DELETES)
-    assert iceberg.read() == [{"n": 2}]
+    append(iceberg, pa.table({"key": [{"n": 2}]}))
+    assert iceberg.read() == [{"key": {"n": 2}}]

@@ -173,12 +173,13 @@ _OVERRIDE_HINT = "to read the files as they are, use --set input.directory_check
 # Each named group matches the marker entry of one type of directory.
 _MARKER = re.compile(
     r"(?P<delta>_delta_log)|(?P<hudi>\.hoodie(_partition_metadata.*)?)|(?P<stream>_spark_metadata)"
-    r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
+    r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|base_\d{7,}(_v\d+)?|_orc_acid_version)"
+    r"|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
     r"|(?P<temporary>_temporary|__magic.*)|(?P<staging>\.(spark|hive)-staging.*)|(?P<started>_started_\d+)"
     r"|(?P<ducklake>ducklake-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-delete)?\.(parquet|puffin))"
     rf"|(?P<success>{SUCCESS})|(?P<jobrunner>{ROOT})"
 )
-_MARKER_PREFIXES = ("_", ".", "delta_", "delete_delta_", "metadata", "snapshot", "ducklake-")
+_MARKER_PREFIXES = ("_", ".", "base_", "delta_", "delete_delta_", "metadata", "snapshot", "ducklake-")
 _TABLE_KINDS = {
     "delta": "a Delta table",
     "ducklake": "part of a DuckLake table",
@@ -190,7 +191,7 @@ _TABLE_KINDS = {
 }
 _TABLE_FIXES = {
     "delta": 'read its directory with input_format="delta" or read_delta()',
-    "iceberg": "read it by its identifier with input_format=Iceberg(catalog=...)",
+    "iceberg": 'read it with input_format="iceberg" or read_iceberg()',
     "ducklake": "export the table to plain files with DuckDB, which reads its catalog",
 }
 _EXPORT_HINT = "export the table to plain files with a tool that reads its log"

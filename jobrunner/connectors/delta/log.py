@@ -216,6 +216,9 @@ class _DeltaSnapshot(ParquetSnapshot):
     def _transaction_version(self, name: str) -> int | None:
         return self._request(lambda table: table.transaction_version(name))
 
+    def file_count(self) -> int:
+        return len(self._add_actions)
+
     def scan(self) -> SnapshotScan:
         if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
             raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")

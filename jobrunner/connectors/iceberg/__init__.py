@@ -2,6 +2,8 @@
 
 format.py             the public class Iceberg and its sink, which import neither pyarrow nor pyiceberg
 catalog.py            snapshots and commits
+static.py             tables that are read by their path
+deletes.py            the delete files of each data file
 catalog_requests.py   timeouts and retries
 trust.py              the catalogs and classes that a table's own files may name
 manifests.py          the manifests of a commit

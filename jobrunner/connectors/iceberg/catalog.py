@@ -5,22 +5,18 @@ Every commit adds a snapshot, even without files, because Iceberg detects no con
 
 import contextlib
 import json
-import math
 import os
 import re
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import date
-from decimal import Decimal
 from functools import cached_property
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, TypeVar
 from uuid import UUID
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-from msgspec.structs import replace
 from pyiceberg import manifest
 from pyiceberg.catalog import Catalog, load_catalog
 from pyiceberg.exceptions import NamespaceAlreadyExistsError, NoSuchNamespaceError, NoSuchTableError, ValidationError
@@ -30,11 +26,8 @@ from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
 from pyiceberg.table import CommitTableResponse, TableProperties, update
 from pyiceberg.table import Table as IcebergTable
-from pyiceberg.table.delete_file_index import DeleteFileIndex
-from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.name_mapping import update_mapping
-from pyiceberg.table.puffin import PuffinFile
 from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
 from pyiceberg.table.snapshots import Operation, ancestors_of
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
@@ -45,18 +38,21 @@ from pyiceberg.types import DoubleType, LongType, NestedField
 from pyiceberg.utils.datetime import date_to_days
 
 from jobrunner.connectors.iceberg.catalog_requests import REJECTIONS, send_once, send_with_retries
+from jobrunner.connectors.iceberg.deletes import Deletes
 from jobrunner.connectors.iceberg.file_io import StorageFileIO, delete_file, url_of
-from jobrunner.connectors.iceberg.file_ranges import iceberg_range, narrow_by_partition
+from jobrunner.connectors.iceberg.file_ranges import file_range, manifest_range, partition_value
 from jobrunner.connectors.iceberg.history import read_history
 from jobrunner.connectors.iceberg.manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable, live_entries
+from jobrunner.connectors.iceberg.static import load_static_table
 from jobrunner.connectors.iceberg.trust import check_no_plugin, force_storage_io, trusted_config
 from jobrunner.data.columns.types import children
-from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
+from jobrunner.data.formats.scans import ALL_ROWS, NO_ROWS, ScanFilter
+from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has_bounds
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.permissions import make_sqlite_file
 from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of, shown_url
-from jobrunner.lakehouse.format.scan import SnapshotScan, make_scan, pack_deletions, stored_as, stored_value
+from jobrunner.lakehouse.format.scan import SnapshotScan, make_scan, stored_as, stored_value
 from jobrunner.lakehouse.format.scan_file import ScanFile
 from jobrunner.lakehouse.format.schemas import (
     encode_schema,
@@ -202,7 +198,7 @@ class IcebergCatalog(LakehouseTable):
         if not self._has_catalog():
             return None
         try:
-            table = self._send_read(lambda: self._catalog.load_table(self.address.name))
+            table = self._load_table()
         except (NoSuchTableError, NoSuchNamespaceError):
             return None
         except (ValidationError, ValueError) as error:
@@ -214,6 +210,11 @@ class IcebergCatalog(LakehouseTable):
                 "load it: copy it to a table that has text or a struct instead"
             ) from error
         return _IcebergSnapshot(self, table, version)
+
+    def _load_table(self) -> IcebergTable:
+        if not self.address.catalog:
+            return load_static_table(self.address.name)
+        return self._send_read(lambda: self._catalog.load_table(self.address.name))
 
     def _send_read(self, request: Callable[[], T]) -> T:
         if self.address.catalog_file:
@@ -374,7 +375,11 @@ def _schema_and_spec(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
 
 
 class _IcebergSnapshot(ParquetSnapshot):
-    def __init__(self, catalog: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
+    def __init__(
+        self, catalog: IcebergCatalog, table: IcebergTable, version: int | None, filter: ScanFilter = ALL_ROWS
+    ) -> None:
+        self._filter = filter
+        self._specs = table.specs()
         self._catalog = catalog
         self._address = catalog.address
         self._table = table
@@ -390,13 +395,46 @@ class _IcebergSnapshot(ParquetSnapshot):
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
 
+    @cached_property
+    def _manifests(self) -> list[manifest.ManifestFile]:
+        manifests = self._snapshot.manifests(self._table.io) if self._snapshot else []
+        return self._matching(manifests, manifest_range, lambda file: file.partition_spec_id)
+
+    def _matching(
+        self,
+        files: list[T],
+        range_of: Callable[[T, PartitionSpec, int, pa.DataType], ValueRange],
+        spec_id: Callable[[T], int],
+    ) -> list[T]:
+        """Return the manifests or data files that may have rows for the filter."""
+
+        def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
+            if name not in self._columns or self._columns[name].type != data_type or not has_bounds(data_type):
+                return [UNKNOWN] * len(files)
+            column_id = int(field_id(self._columns[name]) or 0)
+            return [range_of(file, self._specs[spec_id(file)], column_id, data_type) for file in files]
+
+        return list(compress(files, self._filter.may_match(ranges_of, blocks=len(files)))) if files else []
+
+    def pruned(self, filter: ScanFilter) -> ParquetSnapshot:
+        if filter is NO_ROWS or filter.columns:
+            return _IcebergSnapshot(self._catalog, self._table, self._pinned_version, filter)
+        return self
+
+    def file_count(self) -> int:
+        manifests = (file for file in self._manifests if file.content == manifest.ManifestContent.DATA)
+        return sum((file.added_files_count or 0) + (file.existing_files_count or 0) for file in manifests)
+
     def _live_entries(self, content: manifest.ManifestContent) -> _EntriesByManifest:
-        if self._snapshot is None:
-            return {}
-        io = self._table.io
-        manifests = [file for file in self._snapshot.manifests(io) if file.content == content]
-        fetched = map_urls(lambda file: live_entries(file, io), manifests, urls=[self.location])
-        return dict(zip(manifests, fetched, strict=True))
+        def fetch(file: manifest.ManifestFile) -> list[manifest.ManifestEntry]:
+            entries = live_entries(file, self._table.io)
+            if content != manifest.ManifestContent.DATA:
+                return entries
+            # Only the matches stay in memory.
+            return self._matching(entries, _entry_range, lambda entry: entry.data_file.spec_id)
+
+        manifests = [file for file in self._manifests if file.content == content]
+        return dict(zip(manifests, map_urls(fetch, manifests, urls=[self.location]), strict=True))
 
     @cached_property
     def _data_manifests(self) -> _EntriesByManifest:
@@ -405,42 +443,22 @@ class _IcebergSnapshot(ParquetSnapshot):
     def _live_files(self) -> list[manifest.DataFile]:
         return [entry.data_file for entries in self._data_manifests.values() for entry in entries]
 
-    def _index_deletes(self) -> tuple[DeleteFileIndex, dict[str, bytes]]:
-        """Return the files of position deletes, and the deletion vectors by the path of their data file."""
-        index = DeleteFileIndex()
-        puffin_paths = set[str]()
-        for entry in chain.from_iterable(self._live_entries(manifest.ManifestContent.DELETES).values()):
-            file = entry.data_file
-            if file.file_format == manifest.FileFormat.PUFFIN:
-                puffin_paths.add(file.file_path)
-                continue
+    @cached_property
+    def _schema(self) -> Schema:
+        return self._table.scan(snapshot_id=self._pinned_version).projection()
 
-            unsupported = ""
-            if file.content == manifest.DataFileContent.EQUALITY_DELETES:
-                unsupported = "equality deletes"
-            elif file.file_format != manifest.FileFormat.PARQUET:
-                unsupported = f"deletes in {file.file_format.name.title()} files"
-            if unsupported:
-                raise SpecError(
-                    f"{self._address} has {unsupported}, which jobrunner cannot apply: compact the table with another "
-                    "engine, and remove its dangling delete files"
-                )
-            index.add_delete_file(entry, _partition_key(file))
+    @cached_property
+    def _columns(self) -> dict[str, pa.Field]:
+        return {field.name: field for field in self._stored_fields(self._schema)}
 
-        # A file may still hold a superseded vector. The current vector deletes more rows, so it sorts last.
-        vectors = chain.from_iterable(map_urls(_read_vectors, sorted(puffin_paths), urls=[self.location]))
-        return index, {path: packed for _, path, packed in sorted(vectors)}
-
-    def scan(self) -> SnapshotScan:
-        index, vectors = self._index_deletes()
-        schema = self._table.scan(snapshot_id=self._pinned_version).projection()
+    def _stored_fields(self, schema: Schema) -> list[pa.Field]:
+        """Return the columns of a schema, with how to find each field in a file, and its default."""
         mapping = self._table.name_mapping()
         names = None
         if mapping is not None:
             names = dict(_mapped_names(mapping.root))
 
         def annotate_field(field: pa.Field) -> pa.Field:
-            """Add how to find the field in a file, and its default."""
             number = int(field_id(field) or 0)
             default = schema.find_field(number).initial_default
             if default is not None:
@@ -449,36 +467,40 @@ class _IcebergSnapshot(ParquetSnapshot):
                 default = default.bytes if isinstance(default, UUID) else stored_value(pa.scalar(default, field.type))
             return stored_as(field, None if names is None else names.get(number, []), number, default=default)
 
-        files = []
-        for entry in chain.from_iterable(self._data_manifests.values()):
-            file = entry.data_file
-            deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
-            scanned = self._scan_file(file, deletes, schema)
-            files.append(replace(scanned, deletion_vector=vectors.get(file.file_path, b"")))
-        return make_scan([map_fields(field, annotate_field) for field in schema.as_arrow()], files)
+        return [map_fields(field, annotate_field) for field in schema.as_arrow()]
+
+    def _key_field(self, number: int) -> pa.Field:
+        """Return a key column of equality deletes. They still apply after it has been dropped."""
+        earlier_schemas = sorted(self._table.metadata.schemas, key=lambda schema: schema.schema_id, reverse=True)
+        for schema in (self._schema, *earlier_schemas):
+            for column in schema.fields:
+                if column.field_id == number and column.field_type.is_primitive:
+                    (field,) = self._stored_fields(Schema(column))
+                    # A later column may have taken the name.
+                    return field if schema is self._schema else field.with_name(f"dropped column {number}")
+        raise SpecError(
+            f"{self._address} has equality deletes on a nested field, which jobrunner cannot apply: compact the table "
+            "with another engine, and remove its dangling delete files"
+        )
+
+    def scan(self) -> SnapshotScan:
+        delete_entries = chain.from_iterable(self._live_entries(manifest.ManifestContent.DELETES).values())
+        deletes = Deletes(self._address, self._table, delete_entries, self._key_field)
+        entries = chain.from_iterable(self._data_manifests.values())
+        return make_scan(self._stored_fields(self._schema), [self._scan_file(entry, deletes) for entry in entries])
 
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
         if not has_bounds(field.type):
             return {}
         column_id = int(field_id(field) or 0)
-        specs = self._table.specs()
-        ranges = {}
-        for file in self._live_files():
-            partition = {}
-            for position, partitioning in enumerate(specs[file.spec_id].fields):
-                if partitioning.source_id == column_id:
-                    partition[str(partitioning.transform)] = _stored_value(file.partition[position])
-            recorded = iceberg_range(
-                field.type,
-                lower=(file.lower_bounds or {}).get(column_id),
-                upper=(file.upper_bounds or {}).get(column_id),
-                nulls=(file.null_value_counts or {}).get(column_id),
-                rows=file.record_count,
-            )
-            ranges[url_of(file.file_path)] = narrow_by_partition(recorded, field.type, partition)
-        return ranges
+        return {
+            url_of(file.file_path): file_range(file, self._specs[file.spec_id], column_id, field.type)
+            for file in self._live_files()
+        }
 
-    def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
+    def _scan_file(self, entry: manifest.ManifestEntry, deletes: Deletes) -> ScanFile:
+        file = entry.data_file
+        schema = self._schema
         if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:
             kind = "encrypted" if file.key_metadata else file.file_format.name
             raise SpecError(f"{self._address} has the {kind} file {file.file_path}; jobrunner reads only plain Parquet")
@@ -486,8 +508,8 @@ class _IcebergSnapshot(ParquetSnapshot):
         # Files that were imported from Hive lack their partition columns.
         columns = {field.field_id: field.name for field in schema.fields}
         constants = {
-            columns[field.source_id]: _stored_value(file.partition[number])
-            for number, field in enumerate(self._table.specs()[file.spec_id].fields)
+            columns[field.source_id]: partition_value(file.partition[number])
+            for number, field in enumerate(self._specs[file.spec_id].fields)
             if isinstance(field.transform, IdentityTransform) and field.source_id in columns
         }
 
@@ -499,13 +521,16 @@ class _IcebergSnapshot(ParquetSnapshot):
                     "values pyiceberg rounds to 32 bits: in Spark, drop that partition field and rewrite all data files"
                 )
 
+        position_deletes = deletes.positions_of(entry)
         return ScanFile(
             url=url_of(file.file_path),
             bytes=file.file_size_in_bytes,
             records=file.record_count,
             defaults=constants,
-            position_deletes=tuple(sorted(url_of(delete_file.file_path) for delete_file in deletes)),
-            listed_as=file.file_path if deletes else "",
+            deletion_vector=deletes.vector_of(entry),
+            position_deletes=position_deletes,
+            listed_as=file.file_path if position_deletes else "",
+            equality_deletes=deletes.equalities_of(entry),
         )
 
     def partition_columns(self) -> Sequence[str]:
@@ -516,6 +541,8 @@ class _IcebergSnapshot(ParquetSnapshot):
         return read_history(self._table, start.version)
 
     def layout(self, mode: Mode) -> TableLayout:
+        if not self._address.catalog:
+            raise SpecError(f"{self._address} is read-only without its catalog: pass namespace.table and catalog=")
         table = self._table
         check_no_plugin(self._address, table.properties)
         # Version 1 has no sequence numbers to reject a late commit after a rollback.
@@ -649,13 +676,8 @@ class _IcebergSnapshot(ParquetSnapshot):
                 delete_file(f"{directory}/{name}")
 
 
-def _read_vectors(path: str) -> list[tuple[int, str, bytes]]:
-    """Return the deletion vectors of a Puffin file: the number of deleted rows, the data file, and the bitmap."""
-    vectors = []
-    for vector in deletion_vectors_from_puffin_file(PuffinFile(StorageFileIO().new_input(path).open().read(-1))):
-        deleted = vector.to_vector().to_numpy()
-        vectors.append((len(deleted), vector.referenced_data_file, pack_deletions(np.bincount(deleted) == 0)))
-    return vectors
+def _entry_range(entry: manifest.ManifestEntry, spec: PartitionSpec, column_id: int, kind: pa.DataType) -> ValueRange:
+    return file_range(entry.data_file, spec, column_id, kind)
 
 
 def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:
@@ -733,23 +755,8 @@ def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:
                 yield column.path_in_schema
 
 
-def _partition_key(file: manifest.DataFile) -> Record:
-    """Return a file's partition with NaN made comparable. See findings/iceberg_deletes_in_nan_partitions.sh."""
-    values = (file.partition[number] for number in range(len(file.partition)))
-    return Record(*("NaN" if isinstance(value, float) and math.isnan(value) else value for value in values))
-
-
 def _partition_record(file: DataFile) -> Record:
     return Record(*(date_to_days(value) if isinstance(value, date) else value for value in file.partition))
-
-
-def _stored_value(value: object) -> object:
-    """Return a partition value from an Iceberg manifest as msgpack can store it."""
-    if isinstance(value, Decimal):
-        return str(value)
-    if isinstance(value, UUID):
-        return value.bytes
-    return value
 
 
 def _mapped_names(fields: Sequence[Any]) -> Iterator[tuple[int, list[str]]]:

@@ -10,7 +10,8 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.registry import require_extras
-from jobrunner.data.storage.urls import canonical_url, shown_url
+from jobrunner.data.storage.filesystem import exists, storage_errors
+from jobrunner.data.storage.urls import canonical_url, refuse_password, shown_url
 from jobrunner.lakehouse.format.formats import LakehouseFormat, TableSource, stored_address
 from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
 from jobrunner.lakehouse.format.parquet_source import ParquetTableSource
@@ -24,6 +25,9 @@ from jobrunner.lakehouse.format.table import (
 )
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
+
+METADATA_SUFFIX = ".metadata.json"
+VERSION_HINT = "metadata/version-hint.text"
 
 _TRANSFORM = re.compile(
     r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
@@ -82,19 +86,29 @@ class IcebergSink(ParquetTableSink, CatalogTableSink):
     uncompactable_features = "a partitioning by a float, a dropped column or an unknown transform"
 
     def address(self, url: str) -> TableAddress:
-        """Return the address for an identifier, or for the directory of a table that a job has written."""
-        if not is_identifier(url):
-            stored = None
-            if "/" in url:
-                stored = stored_address(canonical_url(url))
-            if stored is None or stored.kind != self.kind:
-                raise SpecError(f"an Iceberg table is named namespace.table, as in shop.sales, not {shown_url(url)!r}")
-            return stored
+        """Return the address for an identifier or a path. Without a catalog, the table is read-only."""
+        if url.endswith(METADATA_SUFFIX) or not is_identifier(url):
+            return self._address_of_path(url)
         require_extras([self.format])
         from jobrunner.connectors.iceberg.catalog import catalog_properties
         from jobrunner.connectors.iceberg.trust import trust
 
         return TableAddress(self.kind, url, trust(catalog_properties(self.format.catalog)))
+
+    def _address_of_path(self, url: str) -> TableAddress:
+        refuse_password(url, "table")
+        location = canonical_url(url)
+        with storage_errors(f"{shown_url(url)} cannot be read", brief=True):
+            if url.endswith(METADATA_SUFFIX) or exists(f"{location}/{VERSION_HINT}"):
+                return TableAddress(self.kind, location)
+        # A job has recorded the catalog of each table that it has written.
+        stored = stored_address(location) if "/" in url else None
+        if stored is None or stored.kind != self.kind:
+            raise SpecError(
+                f"an Iceberg table is named namespace.table, as in shop.sales, not {shown_url(url)!r}; to read one "
+                f"without its catalog, pass its current {METADATA_SUFFIX} file, or a directory with {VERSION_HINT}"
+            )
+        return stored
 
     def trusted_address(self, address: TableAddress, record_url: str) -> TableAddress:
         require_extras([self.format])

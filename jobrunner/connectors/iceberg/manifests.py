@@ -6,7 +6,7 @@ appends, and retry a commit after a conflict. This module replaces them.
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count
-from typing import Any
+from typing import Final
 from uuid import UUID
 
 from pyiceberg import manifest
@@ -31,6 +31,9 @@ _MERGED_COUNT_MIN = 100
 
 # The target size. It is below Java's, as pyiceberg is slow and slow commits risk conflicts.
 _MERGED_BYTES = 1 << 20
+
+# Iceberg's default, which it calls gzip. A table's own choice may have a name that pyiceberg does not know.
+_CODEC: Final = "deflate"
 
 
 def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
@@ -70,7 +73,6 @@ class IcebergSnapshotWriter:
         self._parent = metadata.current_snapshot()
         self._io = StorageFileIO()
         self._locations = load_location_provider(metadata.location, metadata.properties)
-        self._codec: Any = metadata.properties.get(TableProperties.WRITE_AVRO_COMPRESSION, "gzip")
         self._manifest_numbers = count()
 
     def write(self, operation: Operation, properties: Mapping[str, str]) -> Snapshot:
@@ -83,7 +85,7 @@ class IcebergSnapshotWriter:
         sequence = self._metadata.next_sequence_number()
         version = self._metadata.format_version
         file = self._io.new_output(path)
-        with manifest.write_manifest_list(version, file, self._snapshot_id, parent_id, sequence, self._codec) as writer:
+        with manifest.write_manifest_list(version, file, self._snapshot_id, parent_id, sequence, _CODEC) as writer:
             writer.add_manifests(manifests)
         return Snapshot(  # type: ignore[call-arg]
             snapshot_id=self._snapshot_id,
@@ -130,7 +132,7 @@ class IcebergSnapshotWriter:
         spec = self._metadata.specs()[spec_id]
         output = self._io.new_output(path)
         schema = self._metadata.schema()
-        with manifest.write_manifest(version, spec, schema, output, self._snapshot_id, self._codec) as writer:
+        with manifest.write_manifest(version, spec, schema, output, self._snapshot_id, _CODEC) as writer:
             for file in added:
                 writer.add(ManifestEntry.from_args(data_file=file))
             for entry in (entry for entries in old_entries for entry in entries):

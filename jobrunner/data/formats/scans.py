@@ -78,3 +78,12 @@ class ScanFilter:
         `ranges_of` takes the name and type of a column, and returns the range of its values in each of the `blocks`.
         """
         return [True] * blocks
+
+
+class _NoRows(ScanFilter):
+    def may_match(self, ranges_of: Callable[[str, pa.DataType], list[ValueRange]], *, blocks: int) -> Sequence[bool]:
+        return [False] * blocks
+
+
+ALL_ROWS = ScanFilter()
+NO_ROWS = _NoRows()  # For a scan of which only the schema is needed.

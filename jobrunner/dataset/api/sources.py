@@ -284,7 +284,7 @@ def read_delta(
 
 @public_call
 def read_iceberg(
-    table: str,
+    table: str | PathLike[str],
     *,
     catalog: str | PathLike[str] | Mapping[str, str] | None = None,
     snapshot: int | None = None,
@@ -295,7 +295,7 @@ def read_iceberg(
     """Return a dataset of the rows of an Iceberg table. It needs the extra `iceberg`.
 
     Args:
-        table: An identifier such as "shop.sales".
+        table: An identifier such as "shop.sales", a metadata file, or a directory with `metadata/version-hint.text`.
         catalog: A catalog's name in pyiceberg's configuration, its URI or properties, or a local directory. By default,
             pyiceberg's default catalog, or else the directory "./warehouse".
         snapshot: The id of the snapshot to read. By default, the latest one when the job is submitted.

@@ -7,7 +7,7 @@ import contextlib
 import errno
 import os
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -25,7 +25,7 @@ from jobrunner.commit.directory.checks import check_placement
 from jobrunner.commit.file_systems import check_file_system
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of, report_of
-from jobrunner.commit.nesting import refuse_nested
+from jobrunner.commit.nesting import has_iceberg_metadata, refuse_nested
 from jobrunner.commit.object_store.checks import probe_location
 from jobrunner.commit.reader import Output, VerifyReport
 from jobrunner.commit.recovery import OutputLocation
@@ -52,6 +52,7 @@ from jobrunner.lakehouse.format.formats import (
 )
 from jobrunner.lakehouse.format.output import LakehouseOutput
 from jobrunner.lakehouse.format.table import (
+    ADDRESS_FILE,
     OVERWRITE_MODES,
     CatalogTableSink,
     JobOutcome,
@@ -417,7 +418,26 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
         if not isinstance(address.sink, CatalogTableSink) and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:
-            refuse_nested(location)
             names = [path.partition("/")[0] for path in open_directory(location).files("")]
     if problem := directory_problem(address.sink, location, names):
         raise SpecError(f"output: {problem}")
+    if is_new:
+        refuse_nested(location, is_table=True)
+    # Another job may have created this very table since we looked.
+    if _has_other_table(address, location, names) and open_table(address).load() is None:
+        raise SpecError(
+            f"output: {address} is not in its catalog, but {shown_url(location)} holds the metadata of a table. If "
+            "another catalog or name has that table, use that one, or choose another name. If the table was dropped, "
+            "delete the directory"
+        )
+
+
+def _has_other_table(address: TableAddress, location: str, names: Collection[str]) -> bool:
+    """Return whether the directory for a catalog's new table, with these entries, belongs to another table."""
+    if not isinstance(address.sink, CatalogTableSink):
+        return False
+    if "metadata" in names and has_iceberg_metadata(location):
+        # A job that was killed while it created the table has left a metadata file, but has not recorded an address.
+        is_unfinished = has_job_files(location) and not exists(f"{location}/{ADDRESS_FILE}")
+        return not is_unfinished
+    return bool(names) and find_table_by_log(location) is not None

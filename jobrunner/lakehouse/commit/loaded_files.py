@@ -11,6 +11,9 @@ The high bits of a segment's number are its generation, which each load increase
 several publishers may try to write the same generation. Once the table has reached a generation, unreferenced segments
 up to that generation are garbage.
 
+Other engines delete the old files in a table's directory that its metadata does not name, by default after three days
+or more. So each load writes the segments of earlier days again, with the same content.
+
 RECORD is a number that the first load chooses. It distinguishes successive tables in the same directory.
 
 Source: Bentley and Saxe, Decomposable searching problems I: static-to-dynamic transformation, 1980.
@@ -19,6 +22,7 @@ Source: Bentley and Saxe, Decomposable searching problems I: static-to-dynamic t
 import hashlib
 import logging
 import secrets
+import time
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -27,6 +31,7 @@ from itertools import islice
 import msgspec
 
 from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.data.storage.urls import compression_of, is_object_store, shown_url
 from jobrunner.lakehouse.commit.directory import open_directory
 from jobrunner.lakehouse.format.formats import open_table
@@ -57,6 +62,7 @@ _RANDOM_BITS = 36
 _BLOCK_FILES = 10_000
 _GROWTH_FACTOR = 2
 _DIGEST_BYTES = 32
+_RENEWAL_AGE_NS = 20 * 3_600 * SECOND_NS  # Under a day, so that a nightly load renews each night.
 
 # The types of the sources that were loaded longest ago are forgotten.
 _TYPED_SOURCES_MAX = 1_000
@@ -192,10 +198,20 @@ def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> 
     raise SpecError(f"{address}: other jobs keep replacing its record of loaded files: run the job again")
 
 
+def renew_record(snapshot: TableSnapshot) -> None:
+    """Keep the record from being taken for orphan files. Errors are only logged, since the next load tries again."""
+    try:
+        _RecordFiles(snapshot).renew()
+    except (OSError, _DamagedRecordError) as error:
+        # A concurrent job may have absorbed a segment.
+        logger.info("the record of loaded files was not renewed: %s", error)
+
+
 def _damaged_record_error(address: TableAddress, error: _DamagedRecordError) -> SpecError:
     return SpecError(
         f"{address} has lost its record of loaded files, so new files cannot be told from old ones: {error}; "
-        'restore it, or load all files again with mode="overwrite", which drops the rows of deleted input files'
+        "restore it. Or move the files that were loaded out of the input, and run once with "
+        f'rows.union(jr.read_{address.kind}(table)) and mode="overwrite", which keeps all rows and starts a new record'
     )
 
 
@@ -375,6 +391,14 @@ class _RecordFiles:
         if segment.number != number:
             raise _DamagedRecordError(f"{shown} is a copy of another file")
         return segment
+
+    def renew(self) -> None:
+        if self.segment is None:
+            return
+        for link in self.read_segment(self.segment).links():
+            path = f"{LOADED}/{self.id}/{link.number}"
+            if stat_input(f"{self._directory.url}/{path}").mtime_ns < time.time_ns() - _RENEWAL_AGE_NS:
+                self._directory.put(path, self._directory.read(path))
 
     def delete_unused(self, job: JobId) -> None:
         """Delete the segments that can no longer be used. This table version must record the outcome of `job`."""

@@ -23,7 +23,7 @@ from jobrunner.support.errors import CorruptData, SpecError
 if TYPE_CHECKING:
     from jobrunner.lakehouse.format.scan_file import ScanFile
 
-_Deletions = tuple[bytes, tuple[str, ...]]  # A file's deletion vector and position deletes.
+_Deletions = tuple[bytes, set[str]]  # A file's deletion vector, and the URLs of its delete files.
 
 
 def plan_merge(
@@ -118,4 +118,5 @@ def _deletions_at_submission(target: LakehouseTarget) -> dict[str, _Deletions]:
 
 
 def _deletions_of(file: ScanFile) -> _Deletions:
-    return file.deletion_vector, file.position_deletes
+    equality_deletes = (url for deletes in file.equality_deletes for url in deletes.urls)
+    return file.deletion_vector, {*file.position_deletes, *equality_deletes}

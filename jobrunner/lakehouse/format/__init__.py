@@ -9,6 +9,7 @@
     parquet_sink.py     their sink
     output.py           the internal output format that replaces those classes in a plan
     table.py            the interfaces of a sink and a table, and the values that plans store; also scan_file.py
+    equality_deletes.py the rows whose keys a delete file lists
     increments.py       the rows appended since a version
     evolution.py        the schema that a table has after a job with `schema_mode`
     merging.py          the key ranges that let a merge skip files

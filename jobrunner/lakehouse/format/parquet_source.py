@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, cast
 from jobrunner.data.formats.inputs import TableScan
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
-from jobrunner.data.formats.scans import UnreadableSourceError
-from jobrunner.lakehouse.format.formats import TableSource, load_snapshot
+from jobrunner.data.formats.scans import ALL_ROWS, ScanFilter, UnreadableSourceError
+from jobrunner.lakehouse.format.formats import TableSource
 from jobrunner.lakehouse.format.table import ParquetSnapshot, TableAddress, as_parquet, table_errors
 from jobrunner.support.errors import SpecError
 
@@ -33,11 +33,23 @@ class ParquetTableSource(TableSource):
         # It imports pyarrow.
         from jobrunner.lakehouse.format.selection import LakehouseScan, ScannedTable
 
-        try:
-            tables = [ScannedTable(address, *self.data_files(address, context)) for address in self.addresses(urls)]
-        except SpecError as error:
-            raise UnreadableSourceError(error.message) from error
-        return LakehouseScan(tables, is_latest=self.pinned_version is None)
+        # A table that cannot prune its metadata is listed only once.
+        listed: dict[ParquetSnapshot, ScannedTable] = {}
+
+        def table_at(address: TableAddress, filter: ScanFilter) -> ScannedTable:
+            part = self._pruned_snapshot(address, filter, context)
+            if part not in listed:
+                scan = self._data_files(address, part, context)
+                listed[part] = ScannedTable(address, as_parquet(self.snapshot(address)), scan, part)
+            return listed[part]
+
+        def tables_for(filter: ScanFilter) -> list[ScannedTable]:
+            try:
+                return [table_at(address, filter) for address in self.addresses(urls)]
+            except SpecError as error:
+                raise UnreadableSourceError(error.message) from error
+
+        return LakehouseScan(tables_for, is_latest=self.pinned_version is None)
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
         # It imports pyarrow.
@@ -45,7 +57,8 @@ class ParquetTableSource(TableSource):
 
         addresses = self.addresses(urls)
         for address in addresses:
-            snapshot, scan = self.data_files(address, context)
+            snapshot = self._pruned_snapshot(address, ALL_ROWS, context)
+            scan = self._data_files(address, snapshot, context)
             tasks = -(-context.tasks // len(addresses))
             yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
 
@@ -55,17 +68,21 @@ class ParquetTableSource(TableSource):
 
         return read_split(split.data, context)
 
-    def data_files(self, address: TableAddress, context: ReadContext) -> tuple[ParquetSnapshot, SnapshotScan]:
-        """Return the snapshot that the job reads and its files (only new files if incremental). Raises SpecError."""
+    def _pruned_snapshot(self, address: TableAddress, filter: ScanFilter, context: ReadContext) -> ParquetSnapshot:
+        snapshot = as_parquet(self.snapshot(address))
+        # The files of an incremental source have been chosen already.
+        return snapshot if planning_of(context).table_scans else snapshot.pruned(filter)
+
+    def _data_files(self, address: TableAddress, snapshot: ParquetSnapshot, context: ReadContext) -> SnapshotScan:
+        """Return the files that the job reads (only new files if incremental). Raises SpecError."""
         with table_errors("read", address):
-            snapshot = as_parquet(load_snapshot(address, self.pinned_version))
             if planning_of(context).table_scans:
                 scan = cast("SnapshotScan", planning_of(context).table_scans[snapshot.location])
             else:
                 scan = snapshot.scan()
                 if self.pinned_version is None:
                     _suggest_compaction(address, snapshot, scan)
-        return snapshot, scan.select(self.format.columns)
+        return scan.select(self.format.columns)
 
 
 def _suggest_compaction(address: TableAddress, snapshot: ParquetSnapshot, scan: SnapshotScan) -> None:

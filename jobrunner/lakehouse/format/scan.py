@@ -36,9 +36,10 @@ from jobrunner.data.formats.tabular.parquet_groups import (
     rows_between,
 )
 from jobrunner.data.formats.tabular.value_ranges import Bound, KeyRange, array_of_bounds
-from jobrunner.data.storage.filesystem import InputChanged, open_input, reading_ahead
+from jobrunner.data.storage.filesystem import InputChanged, open_input, reading_ahead, stat_input
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.data.storage.urls import shown_url
+from jobrunner.lakehouse.format.equality_deletes import key_sets, matching_positions
 from jobrunner.lakehouse.format.scan_file import ScanFile
 from jobrunner.lakehouse.format.schemas import FIELD_ID, encode_schema, field_id, map_fields
 from jobrunner.support.errors import BadInput, SpecError
@@ -56,6 +57,7 @@ _NAMES_KEY = b"names"
 _DEFAULT_KEY = b"default"
 
 _BATCH_ROWS = 1 << 17
+_KEPT_KEY_BYTES_MAX = 64 << 20
 
 # The cost of opening a file, which limits the number of small files in a split.
 _OPENING_COST_BYTES = 1 << 16
@@ -234,11 +236,15 @@ def _read(split: _ScanSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
     if split.shard == 0:
         count_skipped_files(context, len(split.scan.files) - len(files))
 
+    # The files of a split tend to have the same delete files.
+    read_keys = _DeletedKeys()
     with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
             try:
                 with _damage_errors(file.url):
-                    yield from _read_file(file, fields, split, hints)
+                    deleted = _deleted_rows(file, split, read_keys)
+                    for row, batch in _read_file(file, fields, split, hints):
+                        yield without_rows(batch, deleted, row)
             except (FileNotFoundError, InputChanged) as error:
                 error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
                 raise
@@ -271,8 +277,10 @@ def _prefetch(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: 
         RowGroupReader(stream, source, list(names.values()), wanted=wanted).prefetch(rows_by_group)
 
 
-def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
-    deleted = _deleted_rows(file)
+def _read_file(
+    file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints
+) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Yield the split's rows of a file, including deleted ones. Each batch comes with the position of its first row."""
     schema = pa.schema(map(_without_annotations, fields))
     with _open(file.stored) as stream:
         source = open_parquet(stream)
@@ -298,7 +306,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
                 else:
                     columns.append(_constant_column(constants.get(field.name, _default_value(field)), kind, len(batch)))
             columns_by_name = dict(zip(schema.names, columns, strict=True))
-            yield without_rows(batch_of(columns_by_name, len(batch)), deleted, row)
+            yield row, batch_of(columns_by_name, len(batch))
 
 
 def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
@@ -387,8 +395,43 @@ def _open(source: str | InputFile) -> Any:
     return io.BufferedReader(open_input(source))
 
 
-def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
+def _deleted_rows(file: ScanFile, split: _ScanSplit, read_keys: _DeletedKeys) -> npt.NDArray[np.int64]:
     """Return the positions of a file's deleted rows, in ascending order."""
+    deleted = _deleted_positions(file)
+    for deletes in file.equality_deletes:
+        fields = list(SnapshotScan(deletes.encoded_keys, []).stored_schema)
+        batches = (batch for url in deletes.urls for batch in read_keys(url, fields))
+        for keys in key_sets(batches):
+            matches = matching_positions(keys, _read_file(file, fields, split, ScanHints()))
+            deleted = np.unique(np.concatenate([deleted, *matches]))
+    return deleted
+
+
+class _DeletedKeys:
+    """Reads equality delete files, and keeps the first ones for the split's other data files."""
+
+    def __init__(self) -> None:
+        self._kept: dict[str, list[pa.RecordBatch]] = {}
+        self._bytes_read = 0
+
+    def __call__(self, url: str, fields: list[pa.Field]) -> Iterator[pa.RecordBatch]:
+        if url in self._kept:
+            yield from self._kept[url]
+            return
+
+        file = ScanFile(url, stat_input(url).bytes, records=0)
+        batches = []
+        with _damage_errors(url):
+            for _, batch in _read_file(file, fields, _ScanSplit(make_scan(fields, [file])), ScanHints()):
+                self._bytes_read += batch.nbytes
+                if self._bytes_read <= _KEPT_KEY_BYTES_MAX:
+                    batches.append(batch)
+                yield batch
+        if self._bytes_read <= _KEPT_KEY_BYTES_MAX:
+            self._kept[url] = batches
+
+
+def _deleted_positions(file: ScanFile) -> npt.NDArray[np.int64]:
     if file.deletion_vector:
         bitmap = np.frombuffer(zlib.decompress(file.deletion_vector), np.uint8)
         return np.flatnonzero(np.unpackbits(bitmap))

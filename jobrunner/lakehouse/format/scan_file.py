@@ -10,6 +10,13 @@ import msgspec
 from jobrunner.support.spec.plan_values import InputFile
 
 
+class EqualityDeletes(msgspec.Struct, frozen=True):
+    """Parquet files that list the keys of deleted rows."""
+
+    encoded_keys: builtins.bytes  # The key columns, as in a `SnapshotScan`. The table may have dropped them.
+    urls: tuple[str, ...]
+
+
 class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     """A data file, with the partition values and deletions that the table's metadata records for it."""
 
@@ -23,6 +30,7 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     listed_as: str = ""  # This file's path as it appears in the `position_deletes` files.
     groups: tuple[int, ...] | None = None  # The row groups that remain after a filter. `bytes` is then their size.
     whole_bytes: int = 0  # The size of the whole file, if `groups` is set.
+    equality_deletes: tuple[EqualityDeletes, ...] = ()
 
     @property
     def stored(self) -> InputFile:

@@ -1,6 +1,6 @@
 """The scan of Delta and Iceberg tables. Filters skip files by the table's statistics, and row groups by the footers."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -13,7 +13,7 @@ from jobrunner.data.columns.types import is_list, with_fields
 from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.inputs import ScanSelection, TableScan
 from jobrunner.data.formats.read_context import InputSplit, ReadContext, ScanWork, opening_bytes, planning_of
-from jobrunner.data.formats.scans import CONSTANT_BYTES, ScanFilter, TableSize
+from jobrunner.data.formats.scans import CONSTANT_BYTES, NO_ROWS, ScanFilter, TableSize
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import unified_schema
@@ -29,11 +29,20 @@ _FOOTERS_MAX = 256
 
 
 class ScannedTable:
-    """One version of a table. Raises SpecError."""
+    """One version of a table. If `scan` lists only the files of a pruned `part`, pass that too. Raises SpecError."""
 
-    def __init__(self, address: TableAddress, snapshot: ParquetSnapshot, scan: snapshots.SnapshotScan) -> None:
+    def __init__(
+        self,
+        address: TableAddress,
+        snapshot: ParquetSnapshot,
+        scan: snapshots.SnapshotScan,
+        part: ParquetSnapshot | None = None,
+    ) -> None:
         self.address = address
-        self.snapshot = snapshot
+        self.snapshot = snapshot  # A job that writes to its own input commits on this, so it must have all files.
+        self._part = part or snapshot
+        with table_errors("read", address):
+            self.file_count = len(scan.files) if self._part is snapshot else snapshot.file_count()
         self.scan = scan
         self.scan.check_decodable()
         self.schema = self.scan.schema
@@ -64,7 +73,7 @@ class ScannedTable:
             return {}
         if name not in self._ranges:
             with table_errors("read", self.address):
-                self._ranges[name] = self.snapshot.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
+                self._ranges[name] = self._part.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
         return self._ranges[name]
 
     def _select_row_groups(self, files: Sequence[ScanFile], filter: ScanFilter) -> dict[str, ScanFile]:
@@ -139,9 +148,11 @@ def _read_footer(file: InputFile) -> Footer | None:
 
 
 class LakehouseScan(TableScan):
-    def __init__(self, tables: Sequence[ScannedTable], *, is_latest: bool) -> None:
-        self.schema = unified_schema((table.address.name, table.schema) for table in tables)
-        self._tables = tables
+    """`tables_for` returns the source's tables, with at least the files that may have rows for a filter."""
+
+    def __init__(self, tables_for: Callable[[ScanFilter], list[ScannedTable]], *, is_latest: bool) -> None:
+        self.schema = unified_schema((table.address.name, table.schema) for table in tables_for(NO_ROWS))
+        self._tables_for = tables_for
         self._is_latest = is_latest
         self._pruned_types: Mapping[str, pa.DataType] = {}
 
@@ -152,15 +163,15 @@ class LakehouseScan(TableScan):
         return scan
 
     def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
-        chosen = {table: table.select_files(filter) for table in self._tables}
+        chosen = {table: table.select_files(filter) for table in self._tables_for(filter)}
         files = sum(map(len, chosen.values()))
         return ScanSelection(
             splits=partial(_splits, columns, self._pruned_types, chosen),
-            snapshots=[table.snapshot for table in self._tables if self._is_latest],
+            snapshots=[table.snapshot for table in chosen if self._is_latest],
             measure=partial(_measure, columns, chosen),
             files=files,
             stored_bytes=sum(file.bytes for table_files in chosen.values() for file in table_files),
-            skipped_files=sum(len(table.scan.files) for table in self._tables) - files,
+            skipped_files=sum(table.file_count for table in chosen) - files,
             is_cheap_to_repeat=True,
         )
 

@@ -26,6 +26,7 @@ from jobrunner.support.spec.plan_values import TablePosition
 if TYPE_CHECKING:
     from uuid import UUID
 
+    from jobrunner.data.formats.scans import ScanFilter
     from jobrunner.data.formats.tabular.value_ranges import ValueRange
     from jobrunner.lakehouse.format.scan import SnapshotScan
     from jobrunner.lakehouse.format.scan_file import ScanFile
@@ -311,6 +312,14 @@ class ParquetSnapshot(TableSnapshot):
     @abstractmethod
     def scan(self) -> SnapshotScan:
         """Return the files with the rows of this version."""
+
+    def pruned(self, filter: ScanFilter) -> ParquetSnapshot:
+        """Return this version for reading only, without the files that cheap metadata rules out. By default, none."""
+        return self
+
+    @abstractmethod
+    def file_count(self) -> int:
+        """Return the number of data files, without listing them if possible."""
 
     @abstractmethod
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:

@@ -41,6 +41,7 @@ from jobrunner.lakehouse.commit.loaded_files import (
     encode_files,
     file_key,
     read_loaded_files,
+    renew_record,
     update_record,
 )
 from jobrunner.lakehouse.commit.protocol import TableJob
@@ -170,6 +171,8 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     loaded = LoadedFiles()
     if format.mode != "overwrite":
         loaded = read_loaded_files(address, snapshot)
+    if snapshot and loaded.segment is not None:
+        renew_record(snapshot)
     with table_errors("read", address):
         if snapshot and loaded.commit and as_parquet(snapshot).was_rolled_back(*loaded.commit):
             _refuse_restored(graph, address)

@@ -354,10 +354,10 @@ def test_delta_variant_is_refused_if_it_is_read(delta: Lake) -> None:
     assert committer_at(delta.name).verify(delta.name).problems == []
 
 
-def test_iceberg_equality_deletes_are_refused(iceberg: Lake) -> None:
+def test_iceberg_equality_deletes_without_keys_are_refused(iceberg: Lake) -> None:
     append(iceberg, NUMBERS)
     add_deletes(iceberg, pa.table({"n": [1]}), manifest.DataFileContent.EQUALITY_DELETES)
-    with pytest.raises(SpecError, match="has equality deletes"):
+    with pytest.raises(SpecError, match="names no key column"):
         iceberg.read()
 
 

@@ -306,6 +306,7 @@ def test_table_in_directory_of_dropped_one_starts_anew(site: Site) -> None:
         shutil.rmtree(f"{site.lake.location}/_delta_log")
     else:
         site.lake.open_catalog().drop_table(site.lake.name)
+        shutil.rmtree(f"{site.lake.location}/metadata")
     site.write(jr.from_items([{"n": 0}]))
     site.load()
     assert site.numbers() == [0, 1]

@@ -217,6 +217,8 @@ class ParquetRowWriter(RowWriter):
                 write_statistics=self._statistics,
                 # This is faster, and matches Spark and the Iceberg specification.
                 store_decimal_as_integer=True,
+                # Version 2 encodes booleans in a way that Spark's default reader of Iceberg tables refuses.
+                data_page_version="1.0",
             )
         except (pa.ArrowException, OSError) as error:
             # If the stream has failed, the caller reports that instead.

@@ -69,6 +69,7 @@ def test_invalid_directory_is_rejected_for_any_input_form(root: str, names: list
         (["t/added.parquet", f"t/{DUCKLAKE}-delete.parquet"], "t/*.parquet", "DuckLake table"),
         (["t/day=1/added.parquet", f"t/{DUCKLAKE}-delete.parquet"], "t/day=1", "DuckLake table"),
         (["t/_spark_metadata/0", "t/a"], "t", "Spark stream"),
+        (["t/base_0000001/a", "t/base_0000002_v0000031/a"], "t", "Hive"),
         (["t/base_0000002/a", "t/delta_0000001_0000001_0000/a"], "t", "Hive"),
         (["t/_started_12", "t/_committed_11", "t/_started_11", "t/a"], "t", "_started_12"),
         (["t/a", "t/b._COPYING_"], "t", "b._COPYING_"),
