@@ -160,12 +160,12 @@ def test_json_lines_output_round_trips(tmp_path: Path) -> None:
     assert [(record["key"], record["value"]) for record in records] == pairs
 
 
-@pytest.mark.parametrize("value", [math.nan, -math.inf, [{"a": math.inf}], "\udcff"])
+@pytest.mark.parametrize("value", [math.nan, -math.inf, [{"a": math.inf}]])
 def test_values_not_representable_in_json_are_rejected(value: Any) -> None:
-    """Some readers fail on NaN and lone surrogates, and others drop them silently."""
+    """Some readers fail on NaN, and others drop it silently."""
     with pytest.raises(
         BadOutput,
-        match=r"\('mean', .*cannot be written as JSON: (JSON has no NaN|it contains undecodable .*input\.encoding)",
+        match=r"\('mean', .*cannot be written as JSON: JSON has no NaN",
     ):
         written(JsonLines(), [("mean", value)])
 

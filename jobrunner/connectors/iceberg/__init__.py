@@ -4,6 +4,7 @@ format.py             the public class Iceberg and its sink, which import neithe
 catalog.py            snapshots and commits
 static.py             tables that are read by their path
 deletes.py            the delete files of each data file
+pruning.py            the manifests and files that a filter needs
 catalog_requests.py   timeouts and retries
 trust.py              the catalogs and classes that a table's own files may name
 manifests.py          the manifests of a commit

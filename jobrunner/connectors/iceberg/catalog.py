@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import date
 from functools import cached_property
-from itertools import chain, compress
+from itertools import chain
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -40,14 +40,15 @@ from pyiceberg.utils.datetime import date_to_days
 from jobrunner.connectors.iceberg.catalog_requests import REJECTIONS, send_once, send_with_retries
 from jobrunner.connectors.iceberg.deletes import Deletes
 from jobrunner.connectors.iceberg.file_io import StorageFileIO, delete_file, url_of
-from jobrunner.connectors.iceberg.file_ranges import file_range, manifest_range, partition_value
+from jobrunner.connectors.iceberg.file_ranges import file_range, partition_value
 from jobrunner.connectors.iceberg.history import read_history
 from jobrunner.connectors.iceberg.manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable, live_entries
+from jobrunner.connectors.iceberg.pruning import Pruner
 from jobrunner.connectors.iceberg.static import load_static_table
 from jobrunner.connectors.iceberg.trust import check_no_plugin, force_storage_io, trusted_config
 from jobrunner.data.columns.types import children
-from jobrunner.data.formats.scans import ALL_ROWS, NO_ROWS, ScanFilter
-from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has_bounds
+from jobrunner.data.formats.scans import NO_ROWS, ScanFilter
+from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.permissions import make_sqlite_file
@@ -375,10 +376,8 @@ def _schema_and_spec(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
 
 
 class _IcebergSnapshot(ParquetSnapshot):
-    def __init__(
-        self, catalog: IcebergCatalog, table: IcebergTable, version: int | None, filter: ScanFilter = ALL_ROWS
-    ) -> None:
-        self._filter = filter
+    def __init__(self, catalog: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
+        self._pruner: Pruner | None = None
         self._specs = table.specs()
         self._catalog = catalog
         self._address = catalog.address
@@ -397,29 +396,16 @@ class _IcebergSnapshot(ParquetSnapshot):
 
     @cached_property
     def _manifests(self) -> list[manifest.ManifestFile]:
-        manifests = self._snapshot.manifests(self._table.io) if self._snapshot else []
-        return self._matching(manifests, manifest_range, lambda file: file.partition_spec_id)
-
-    def _matching(
-        self,
-        files: list[T],
-        range_of: Callable[[T, PartitionSpec, int, pa.DataType], ValueRange],
-        spec_id: Callable[[T], int],
-    ) -> list[T]:
-        """Return the manifests or data files that may have rows for the filter."""
-
-        def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
-            if name not in self._columns or self._columns[name].type != data_type or not has_bounds(data_type):
-                return [UNKNOWN] * len(files)
-            column_id = int(field_id(self._columns[name]) or 0)
-            return [range_of(file, self._specs[spec_id(file)], column_id, data_type) for file in files]
-
-        return list(compress(files, self._filter.may_match(ranges_of, blocks=len(files)))) if files else []
+        return self._snapshot.manifests(self._table.io) if self._snapshot else []
 
     def pruned(self, filter: ScanFilter) -> ParquetSnapshot:
-        if filter is NO_ROWS or filter.columns:
-            return _IcebergSnapshot(self._catalog, self._table, self._pinned_version, filter)
-        return self
+        if filter is not NO_ROWS and not filter.columns:
+            return self
+        part = _IcebergSnapshot(self._catalog, self._table, self._pinned_version)
+        part._columns = self._columns
+        part._pruner = Pruner(filter, self._columns, self._specs)
+        part._manifests = part._pruner.manifests(self._manifests)
+        return part
 
     def file_count(self) -> int:
         manifests = (file for file in self._manifests if file.content == manifest.ManifestContent.DATA)
@@ -428,10 +414,10 @@ class _IcebergSnapshot(ParquetSnapshot):
     def _live_entries(self, content: manifest.ManifestContent) -> _EntriesByManifest:
         def fetch(file: manifest.ManifestFile) -> list[manifest.ManifestEntry]:
             entries = live_entries(file, self._table.io)
-            if content != manifest.ManifestContent.DATA:
+            if self._pruner is None or content != manifest.ManifestContent.DATA:
                 return entries
             # Only the matches stay in memory.
-            return self._matching(entries, _entry_range, lambda entry: entry.data_file.spec_id)
+            return self._pruner.entries(entries)
 
         manifests = [file for file in self._manifests if file.content == content]
         return dict(zip(manifests, map_urls(fetch, manifests, urls=[self.location]), strict=True))
@@ -448,8 +434,8 @@ class _IcebergSnapshot(ParquetSnapshot):
         return self._table.scan(snapshot_id=self._pinned_version).projection()
 
     @cached_property
-    def _columns(self) -> dict[str, pa.Field]:
-        return {field.name: field for field in self._stored_fields(self._schema)}
+    def _columns(self) -> list[pa.Field]:
+        return self._stored_fields(self._schema)
 
     def _stored_fields(self, schema: Schema) -> list[pa.Field]:
         """Return the columns of a schema, with how to find each field in a file, and its default."""
@@ -487,7 +473,7 @@ class _IcebergSnapshot(ParquetSnapshot):
         delete_entries = chain.from_iterable(self._live_entries(manifest.ManifestContent.DELETES).values())
         deletes = Deletes(self._address, self._table, delete_entries, self._key_field)
         entries = chain.from_iterable(self._data_manifests.values())
-        return make_scan(self._stored_fields(self._schema), [self._scan_file(entry, deletes) for entry in entries])
+        return make_scan(self._columns, [self._scan_file(entry, deletes) for entry in entries])
 
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
         if not has_bounds(field.type):
@@ -674,10 +660,6 @@ class _IcebergSnapshot(ParquetSnapshot):
         for name in list_names(directory):
             if any(transaction in name for transaction in unapplied):
                 delete_file(f"{directory}/{name}")
-
-
-def _entry_range(entry: manifest.ManifestEntry, spec: PartitionSpec, column_id: int, kind: pa.DataType) -> ValueRange:
-    return file_range(entry.data_file, spec, column_id, kind)
 
 
 def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:

@@ -29,11 +29,21 @@ _PERIODS_MAX = 1 << 31
 
 
 def file_range(file: DataFile, spec: PartitionSpec, column_id: int, data_type: pa.DataType) -> ValueRange:
-    partition = {}
-    for position, partitioning in enumerate(spec.fields):
-        if partitioning.source_id == column_id:
-            partition[str(partitioning.transform)] = partition_value(file.partition[position])
-    return _narrow_by_partition(recorded_range(file, column_id, data_type), data_type, partition)
+    recorded = recorded_range(file, column_id, data_type)
+    return _narrow_by_partition(recorded, data_type, _partition_of(file, spec, column_id))
+
+
+def partition_range(file: DataFile, spec: PartitionSpec, column_id: int, data_type: pa.DataType) -> ValueRange:
+    """Return the range that holds for all files in the partition of this one."""
+    return _narrow_by_partition(UNKNOWN, data_type, _partition_of(file, spec, column_id))
+
+
+def _partition_of(file: DataFile, spec: PartitionSpec, column_id: int) -> dict[str, object]:
+    return {
+        str(partitioning.transform): partition_value(file.partition[position])
+        for position, partitioning in enumerate(spec.fields)
+        if partitioning.source_id == column_id
+    }
 
 
 def recorded_range(file: DataFile, column_id: int, data_type: pa.DataType) -> ValueRange:

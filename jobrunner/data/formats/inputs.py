@@ -21,7 +21,7 @@ from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.provenance import Provenance, TableVersion
 from jobrunner.data.formats.read_context import ByteRange, InputSplit, ReadContext, planning_of
 from jobrunner.data.formats.record_reader import RecordReader
-from jobrunner.data.formats.scans import ALL_ROWS, ScanFilter, TableSize
+from jobrunner.data.formats.scans import ScanFilter, TableSize
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import compression_of, shown_url
@@ -150,7 +150,7 @@ class DataSource:
         scan = self.scan(urls, context)
         if scan is None:
             raise SpecError(f"input_format: {type(self).__name__} implements neither scan() nor splits()")
-        return scan.select(scan.schema.names, ALL_ROWS).splits(context)
+        return scan.select(scan.schema.names, ScanFilter()).splits(context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
         """Yield the record batches of a split, in a task.

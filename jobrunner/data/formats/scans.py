@@ -85,5 +85,4 @@ class _NoRows(ScanFilter):
         return [False] * blocks
 
 
-ALL_ROWS = ScanFilter()
 NO_ROWS = _NoRows()  # For a scan of which only the schema is needed.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, cast
 
 from jobrunner.data.formats.inputs import TableScan
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
-from jobrunner.data.formats.scans import ALL_ROWS, ScanFilter, UnreadableSourceError
+from jobrunner.data.formats.scans import ScanFilter, UnreadableSourceError
 from jobrunner.lakehouse.format.formats import TableSource
 from jobrunner.lakehouse.format.table import ParquetSnapshot, TableAddress, as_parquet, table_errors
 from jobrunner.support.errors import SpecError
@@ -33,21 +33,21 @@ class ParquetTableSource(TableSource):
         # It imports pyarrow.
         from jobrunner.lakehouse.format.selection import LakehouseScan, ScannedTable
 
+        with _as_unreadable():
+            snapshots = [(address, as_parquet(self.snapshot(address))) for address in self.addresses(urls)]
         # A table that cannot prune its metadata is listed only once.
         listed: dict[ParquetSnapshot, ScannedTable] = {}
 
-        def table_at(address: TableAddress, filter: ScanFilter) -> ScannedTable:
-            part = self._pruned_snapshot(address, filter, context)
-            if part not in listed:
-                scan = self._data_files(address, part, context)
-                listed[part] = ScannedTable(address, as_parquet(self.snapshot(address)), scan, part)
+        def table_for(filter: ScanFilter, address: TableAddress, snapshot: ParquetSnapshot) -> ScannedTable:
+            with _as_unreadable(), table_errors("read", address):
+                # The files of an incremental source have been chosen already.
+                part = snapshot if planning_of(context).table_scans else snapshot.pruned(filter)
+                if part not in listed:
+                    listed[part] = ScannedTable(address, snapshot, self._data_files(address, part, context), part)
             return listed[part]
 
         def tables_for(filter: ScanFilter) -> list[ScannedTable]:
-            try:
-                return [table_at(address, filter) for address in self.addresses(urls)]
-            except SpecError as error:
-                raise UnreadableSourceError(error.message) from error
+            return [table_for(filter, address, snapshot) for address, snapshot in snapshots]
 
         return LakehouseScan(tables_for, is_latest=self.pinned_version is None)
 
@@ -57,7 +57,7 @@ class ParquetTableSource(TableSource):
 
         addresses = self.addresses(urls)
         for address in addresses:
-            snapshot = self._pruned_snapshot(address, ALL_ROWS, context)
+            snapshot = as_parquet(self.snapshot(address))
             scan = self._data_files(address, snapshot, context)
             tasks = -(-context.tasks // len(addresses))
             yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
@@ -67,11 +67,6 @@ class ParquetTableSource(TableSource):
         from jobrunner.lakehouse.format.scan import read_split
 
         return read_split(split.data, context)
-
-    def _pruned_snapshot(self, address: TableAddress, filter: ScanFilter, context: ReadContext) -> ParquetSnapshot:
-        snapshot = as_parquet(self.snapshot(address))
-        # The files of an incremental source have been chosen already.
-        return snapshot if planning_of(context).table_scans else snapshot.pruned(filter)
 
     def _data_files(self, address: TableAddress, snapshot: ParquetSnapshot, context: ReadContext) -> SnapshotScan:
         """Return the files that the job reads (only new files if incremental). Raises SpecError."""
@@ -83,6 +78,14 @@ class ParquetTableSource(TableSource):
                 if self.pinned_version is None:
                     _suggest_compaction(address, snapshot, scan)
         return scan.select(self.format.columns)
+
+
+@contextmanager
+def _as_unreadable() -> Iterator[None]:
+    try:
+        yield
+    except SpecError as error:
+        raise UnreadableSourceError(error.message) from error
 
 
 def _suggest_compaction(address: TableAddress, snapshot: ParquetSnapshot, scan: SnapshotScan) -> None:

@@ -41,8 +41,7 @@ class ScannedTable:
         self.address = address
         self.snapshot = snapshot  # A job that writes to its own input commits on this, so it must have all files.
         self._part = part or snapshot
-        with table_errors("read", address):
-            self.file_count = len(scan.files) if self._part is snapshot else snapshot.file_count()
+        self.file_count = len(scan.files) if self._part is snapshot else snapshot.file_count()
         self.scan = scan
         self.scan.check_decodable()
         self.schema = self.scan.schema
