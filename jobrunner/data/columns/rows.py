@@ -65,6 +65,7 @@ from jobrunner.data.columns.types import (
 from jobrunner.support.dates import Standard
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.spec.column_types import (
+    ONE_TYPE,
     SCALE,
     ColumnType,
     describe_conflict,
@@ -298,7 +299,7 @@ def widened(kind: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
     """Return the narrowest column type that can represent the values of both types. Raises ColumnTypeError."""
     merged = merge_row_types(kind, other)
     if merged is None:
-        raise ColumnTypeError(f"{describe_conflict(kind, other, path)}; a column must have one type")
+        raise ColumnTypeError(f"{describe_conflict(kind, other, path)}; {ONE_TYPE}")
     check_widths(merged, path)
     return merged
 

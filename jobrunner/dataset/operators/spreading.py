@@ -188,6 +188,9 @@ class SendKeptRecords(OnBatches, frozen=True):
 
         def kept_batches() -> Iterator[pa.RecordBatch]:
             while kept:
+                # The stage counts each row that it stores as a result.
+                if screen := task().result_screen:
+                    screen.counts.records -= 1
                 yield batch_of({_KEPT: binary_column([msgspec.msgpack.encode(kept.popleft())])}, 1)
 
         for batch in items:

@@ -428,7 +428,7 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
         raise SpecError(
             f"output: {address} is not in its catalog, but {shown_url(location)} holds the metadata of a table. If "
             "another catalog or name has that table, use that one, or choose another name. If the table was dropped, "
-            "delete the directory"
+            "register it again, or delete the directory"
         )
 
 

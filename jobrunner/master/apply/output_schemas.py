@@ -26,7 +26,7 @@ from jobrunner.protocol.worker import (
     OutputResult,
 )
 from jobrunner.support.ids import Token
-from jobrunner.support.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
+from jobrunner.support.spec.column_types import ONE_TYPE, describe_conflict, is_row_schema, is_schema, merge_schemas
 from jobrunner.support.spec.notes import FALLBACK_ROLE
 
 
@@ -55,7 +55,7 @@ def _output_of(stage: StageRecord, file: OutputFile) -> str:
 def _describe_mismatch(schema: str, file: OutputFile) -> str:
     if is_row_schema(schema) and is_row_schema(file.schema) and is_schema(schema) and is_schema(file.schema):
         conflict = describe_conflict(json.loads(schema), json.loads(file.schema))
-        return f"output {file.output}: {conflict} in different tasks; a column must have one type"
+        return f"output {file.output}: {conflict} in different tasks; {ONE_TYPE}"
     return (
         f"{file.file} has keys and values of types {file.schema}, other parts {schema}: a column has one type; "
         "emit values of one type, or use output_format = jsonl"

@@ -49,6 +49,8 @@ _BY_SIZE = (("int8", "int16", "int32", "int"), ("uint8", "uint16", "uint32", "ui
 _SMALL_INTEGERS = ("int8", "int16", "int32", "uint8", "uint16", "uint32")
 _WIDEST = dict.fromkeys(_SMALL_INTEGERS, "int") | dict.fromkeys(("float16", "float32"), "float")
 
+ONE_TYPE = "a column must have one type: convert the values, or declare schema= on the function that returns them"
+
 
 def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
     """Return the narrowest type that holds the values of all types, or None. The order does not matter."""

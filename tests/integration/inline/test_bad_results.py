@@ -71,6 +71,11 @@ def test_bad_result_is_kept(tmp_path):
     assert "three" in str(kept)
 
 
+def test_kept_record_does_not_count_as_a_result(tmp_path, caplog):
+    NUMBERS.map(with_lock, expensive=True, on_error="keep").write_json(str(tmp_path / "out"), inline=True)
+    assert "1 of 20 records" in caplog.text
+
+
 def test_json_keeps_half_an_emoji(tmp_path):
     NUMBERS.map(answer).write_json(str(tmp_path / "out"), inline=True)
     text = "".join(path.read_text() for path in (tmp_path / "out").glob("part-*"))
