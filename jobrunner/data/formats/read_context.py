@@ -62,10 +62,10 @@ AMBIGUOUS_COLUMNS = b"jobrunner:ambiguous"
 
 
 class AmbiguousText(msgspec.Struct, frozen=True):
-    """A column that looks like numbers or dates, but is text."""
+    """A column that looks like numbers or dates, but is text. Or a column of numbers whose last row is their total."""
 
     message: str  # Names the file, the line, the value and the option that helps.
-    has_wrong_order: bool  # If false, the column may be meant as text, or most of it has the same order either way.
+    has_total: bool = False
 
 
 @lru_cache(maxsize=256)

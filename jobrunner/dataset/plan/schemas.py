@@ -22,7 +22,7 @@ from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.plan.ambiguous_text import (
     AmbiguousColumns,
-    check_order_of,
+    check_use_of,
     columns_read_as_text,
     explain,
     passed_on,
@@ -264,8 +264,8 @@ def _add_schemas(
         try:
             plan.row_schemas[node] = _checked_schema(plan, node)
             if any(inputs):
-                check_order_of(node, inputs)
-                ambiguous[node] = passed_on(plan.edges(node), inputs)
+                check_use_of(node, inputs)
+                ambiguous[node] = passed_on(node, plan.edges(node), inputs)
         except SpecError as error:
             message = f"{node.call.method} at {node.call.place}: {error.message}{explain(node, inputs)}"
             raise SpecError(message) from None

@@ -5,6 +5,7 @@ import math
 import re
 import shlex
 from collections.abc import Sequence
+from itertools import groupby
 from operator import attrgetter
 
 import msgspec
@@ -44,7 +45,8 @@ def infer_columns(
         inference.add(name, is_whole_column=sample.has_all_rows and has_all_files)
     inference.find_thousands()
     inference.explain_text()
-    _warn_of_rows(sample, inference.result)
+    _warn_of_empty_row(sample)
+    _find_totals(sample, inference.result)
     return inference.result
 
 
@@ -149,14 +151,13 @@ class _Inference:
                 f"{self._sample.place_in_column(name, found.row)}: the column {name!r} is text, because {value!r:.100} "
                 f"{found.problem}; {found.advice}; if it is meant as text, pass types={{{name!r}: 'string'}}"
             )
-            has_wrong_order = not (found.may_be_codes or found.keeps_order)
             # A table's writer would parse 1.250 in one of the two ways.
             is_parsed_later = name in self._plain_floats and name in {*expected.types, *expected.recorded}
-            if is_parsed_later or (has_wrong_order and name in expected.sequences):
+            if is_parsed_later or (name in expected.sequences and not found.may_be_codes):
                 raise SpecError(f"input: {message}")
-            self.result.ambiguous[name] = AmbiguousText(message, has_wrong_order)
-            is_suspicious = (found.is_single or not found.may_be_codes) and name not in expected.texts
-            if is_suspicious and not spellings and expected.recorded.get(name) != pa.string():
+            if not found.may_be_codes:
+                self.result.ambiguous[name] = AmbiguousText(message)
+            if name not in expected.texts and not spellings and expected.recorded.get(name) != pa.string():
                 warn_once(message)
 
         if missing_values:
@@ -173,36 +174,46 @@ class _Inference:
 # --- rows that may be no data ----------------------------------------------------------------------------------------
 
 
-def _warn_of_rows(sample: Sample, columns: InferredColumns) -> None:
-    """Warn of the first empty row, and of the first row of totals. Either may also be meant as data."""
+def _warn_of_empty_row(sample: Sample) -> None:
     if empty_row := next((block.empty_row for block in sample.blocks if block.empty_row), None):
         fix = "if they are not data, drop them with .drop_nulls() or .filter()"
         warn_once(f"{sample.place(empty_row)}: this row is empty, and such rows are counted too; {fix}")
 
-    file_blocks = []
-    for block in sample.blocks:
-        file_blocks.append(block)
-        if block.is_last and (label := _label_of_totals(file_blocks, columns)):
-            place = sample.place(block.position(len(block.batch) - 1))
-            warn_once(f"{place}: the row with {label!r:.100} may hold totals; if so, drop it with .filter()")
-            return
-        if block.is_last:
-            file_blocks = []
+
+def _find_totals(sample: Sample, columns: InferredColumns) -> None:
+    """Mark the columns of numbers in the first row of totals, and warn of that row."""
+    for _, group in groupby(sample.blocks, key=lambda block: block.url):
+        blocks = list(group)
+        batch = blocks[-1].batch
+        if not blocks[-1].is_last or not (label := _label_of_totals(blocks, columns)):
+            continue
+        place = sample.place(blocks[-1].position(len(batch) - 1))
+        message = f"{place}: the row with {label!r:.100} may hold totals; if so, drop it with .filter()"
+        warn_once(message)
+        for name in _numbers_in_last_row(batch, columns):
+            advice = f"otherwise pass types={{{name!r}: {str(columns.types[name]).replace('double', 'float64')!r}}}"
+            columns.ambiguous[name] = AmbiguousText(f"{message}, and {advice}", has_total=True)
+        return
+
+
+def _numbers_in_last_row(batch: pa.RecordBatch, columns: InferredColumns) -> list[str]:
+    numbers = (name for name in batch.schema.names if suits(".", columns.types.get(name, pa.string())))
+    return [name for name in numbers if batch[name][-1].as_py()]
 
 
 def _label_of_totals(blocks: list[SampledBlock], columns: InferredColumns) -> str:
-    """Return a value of a file's last row, if that is called a total, or has no first cell and the sum of a column."""
+    """Return a value of a file's last row, if that is called a total, or has the sum of a column and is no record."""
     batch = blocks[-1].batch
     last_row = {name: python_values(batch[name][-1:])[0] for name in batch.schema.names}
-    numbers = [name for name in last_row if last_row[name] and suits(".", columns.types.get(name, pa.string()))]
     label = next(filter(None, last_row.values()), "")
+    if next(iter(last_row.values()), "") and not _TOTAL.search(label):
+        return ""
+    numbers = _numbers_in_last_row(batch, columns)
     if numbers and _TOTAL.fullmatch(label.strip()):
         return str(label)
-    if next(iter(last_row.values()), ""):
-        return ""
 
     for name in numbers:
-        texts = pa.concat_arrays([block.batch[name] for block in blocks if block.batch.schema == batch.schema])
+        texts = pa.concat_arrays([block.batch[name] for block in blocks])
         values, _ = parse_fitting(
             in_plain_notation(texts, columns.notations.get(name, ".")), pa.float64(), is_inferred=False
         )

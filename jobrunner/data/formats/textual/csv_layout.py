@@ -33,6 +33,7 @@ EXAMINED_ROWS = 64
 VALUE = re.compile(r"[-+($€£]?\.?\d[\d.,:/ T'+-]*(?:[eE][-+]?\d+)?[%)Z]?")
 
 _DATE_OR_TIME = re.compile(r"\d[/:-]\d|\d\.\d+\.\d{4}")
+_YEAR = re.compile(r"(1[89]|2[01])\d\d")
 _SEPARATOR_LINE = re.compile(r'"?sep=([\t -~])"?[,;\s]*')  # Excel obeys it.
 _WEB_PAGE = re.compile(r"\s*<(!doctype html|html[ >])", re.IGNORECASE)
 
@@ -316,8 +317,17 @@ def _doubt_about_header(table: _Table, lines: Sequence[str], options: CsvOptions
     )
     if header.line > options.skip_rows:
         doubt += f", in both cases with skip_rows={header.line}"
-    labels = [int(value) for value in values if value.isdecimal() and len(value) < 10]
-    is_series = labels in (sorted(set(labels)), sorted(set(labels), reverse=True))
-    if is_series and header.cells[-len(values) :] == list(map(str, labels)):
+    if _is_series(header.cells, values, below=[value for _, value in columns]):
         return doubt
     raise LayoutError(doubt)
+
+
+def _is_series(cells: list[str], values: list[str], *, below: list[str]) -> bool:
+    """Return whether the numbers that end a header are years above other values, or count the columns."""
+    if cells[-len(values) :] != values:
+        return False
+    if all(map(_YEAR.fullmatch, values)):
+        return len(set(values)) == len(values) and not all(map(_YEAR.fullmatch, below))
+    # pandas numbers its columns from 0, and leaves the name of its index empty.
+    is_counted = any(values == [str(first + step) for step in range(len(values))] for first in (0, 1))
+    return is_counted and (len(values) > 2 or (values[0] == "0" and not any(cells[: -len(values)])))

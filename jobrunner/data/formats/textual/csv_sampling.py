@@ -42,6 +42,7 @@ _REMOTE_SCAN_BYTES_MAX = 1 << 20
 
 
 class SampledBlock(msgspec.Struct, frozen=True):
+    url: str
     batch: pa.RecordBatch
     positions: RecordReader
     empty_row: RecordPosition | None  # The first row that has only delimiters.
@@ -142,7 +143,7 @@ class _SampleReader(CsvBatchReader):
         # A task will handle the error later, according to the job's settings.
         with suppress(BadInput):
             for batch in self.batches():
-                blocks.append(SampledBlock(batch, self.positions(len(batch)), self._empty_row()))
+                blocks.append(SampledBlock(self.url, batch, self.positions(len(batch)), self._empty_row()))
                 self.text_bytes += len(self._data)
                 self.has_multiline_rows |= may_span_lines(
                     self._data, quote=self.options.quote, escape=self.options.escape

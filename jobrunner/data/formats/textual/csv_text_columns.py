@@ -5,6 +5,7 @@ The submitter imports this module only when it infers types.
 
 import re
 from collections.abc import Sequence
+from functools import cached_property
 
 import msgspec
 import numpy as np
@@ -20,9 +21,11 @@ _PROBE_ROWS = 128
 
 _NUMBER = "|".join([*NUMBER_PATTERNS.values(), r"\d*\.\d+|\d+\.|[０-９．，]+"])
 _AMOUNT = rf"^[-+−(]?[$€£¥]? ?[-−]?({_NUMBER})[ \x{{a0}}]?[%$€£¥]?[-)]?$"
-_IDENTIFIER = r"^(0\d+|\+\d[\d ]{6,}|\d{19,})$"  # A postcode, a phone number or a long id.
+_IDENTIFIER = r"^(0\d+|\+\d[\d ]{6,})$"  # A postcode or a phone number.
+_LONG_ID = r"^\d{16,}$"
 _THOUSAND_OR_FRACTION = r"^-?([1-9]\d{0,2}\.\d{3}|\d{1,3})$"
-_SPREADSHEET_ERROR = re.compile(r"#[A-Z/0]+[!?]?|#+")
+_CODE = re.compile(r"\w*\d[\w./-]*|\w+[./-][\w./-]*\d\w*|[A-Z]")  # As in 12a, A-7 and X.
+_ODD_WORDS_MAX = 5  # With more different ones, the column is free text.
 
 _YEAR = r"((1[6-9]|2[0-2])\d\d|9999)"
 _TIME = r"((,? |T)\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?)?"
@@ -39,9 +42,7 @@ class Ambiguity(msgspec.Struct, frozen=True, kw_only=True):
     row: int  # The first row that shows it.
     problem: str  # What is wrong with that row's value.
     advice: str
-    may_be_codes: bool = False  # Article numbers and the like may look the same.
-    is_single: bool = False  # Only one value does not fit.
-    keeps_order: bool = False  # The values that fit have the same order as text.
+    may_be_codes: bool = False  # Article numbers look the same, so the column may be ordered.
 
 
 class TextColumn:
@@ -77,16 +78,24 @@ class TextColumn:
         if self._is_mostly(_DATE):
             formats = [_ISO_FORMAT, date_format, *DATE_FORMATS, *(format.replace("Y", "y") for format in DATE_FORMATS)]
             return self._ambiguity_among(list(dict.fromkeys(filter(None, formats))), pa.timestamp("us"), kind="date")
-        if self._is_mostly(_AMOUNT) and not pc.match_substring_regex(self._values, _IDENTIFIER).true_count:
+        if not self._is_mostly(_AMOUNT) or self._is_mostly(_LONG_ID):
+            return None
+        if not pc.match_substring_regex(self._values, _IDENTIFIER).true_count:
             return self._ambiguity_among([decimal] if decimal else [".", ","], pa.float64(), kind="number")
         return None
 
     def _is_mostly(self, pattern: str) -> bool:
         """Return whether at least half of some values match, apart from those that stand for a missing one."""
-        values = self._values
-        probe = values.take(number_column(np.arange(0, len(values), len(values) // _PROBE_ROWS + 1)))
-        missing = pc.is_in(probe, text_column(NULL_SPELLINGS)).true_count
-        return bool(2 * pc.match_substring_regex(probe, pattern).true_count >= max(1, len(probe) - missing))
+        probe = self._probe
+        if 2 * pc.match_substring_regex(probe, pattern).true_count >= max(1, len(probe)):
+            return True
+        # A single word such as "missing" may fill most rows.
+        matches = pc.match_substring_regex(probe.unique(), pattern)
+        return bool(matches.true_count > 1 and matches.false_count == 1)
+
+    @cached_property
+    def _probe(self) -> pa.Array:
+        return _spread(self._values.filter(pc.invert(pc.is_in(self._values, text_column(NULL_SPELLINGS)))))
 
     def _ambiguity_among(self, notations: Sequence[str], data_type: pa.DataType, *, kind: str) -> Ambiguity | None:
         def misfits(texts: pa.Array, notation: str) -> np.ndarray:
@@ -98,8 +107,7 @@ class TextColumn:
             parsed, _ = parse_fitting(candidates, data_type, is_inferred=False)
             return np.asarray(python_values(pc.indices_nonzero(pc.and_(parsed.is_null(), texts.is_valid()))), int)
 
-        distinct = self._values.unique()
-        probe = distinct.take(number_column(np.arange(0, len(distinct), len(distinct) // _PROBE_ROWS + 1)))
+        probe = _spread(self._values.unique())
         counts = {notation: len(misfits(probe, notation)) for notation in notations}
         best = [notation for notation in notations if counts[notation] == min(counts.values())]
         rows = misfits(self._texts, best[0])
@@ -111,16 +119,21 @@ class TextColumn:
             problem = f"has {'several readings' if len(best) > 1 else 'a notation that is not inferred'}"
             is_plain = best[0] == _ISO_FORMAT or (len(best) == 1 and not are_numbers(self._values).false_count)
             advice = f"pass {declare}" if is_plain else advice_for(best)
-            return Ambiguity(row=marked[0].as_py(), problem=problem, advice=advice, keeps_order=best[0] == _ISO_FORMAT)
+            return Ambiguity(row=marked[0].as_py(), problem=problem, advice=advice)
 
         odd_values = self._texts.take(number_column(rows)).unique()
         words = odd_values.filter(
             pc.invert(pc.match_substring_regex(odd_values, _AMOUNT if kind == "number" else _DATE))
         )
         markers = python_values(words[:_PROBE_ROWS])
-        unknown = [text for text in markers if text not in NULL_SPELLINGS and not _SPREADSHEET_ERROR.fullmatch(text)]
-        may_be_codes = len(unknown) > 1 or any(character.isdigit() for text in unknown for character in text)
-        may_be_codes |= kind == "date" and 2 * len(rows) > len(self._values)
+        may_be_codes = _are_codes(markers, values=len(self._values))
+        if may_be_codes and 20 * len(rows) > len(self._values):
+            return None
+        # A few codes are plausible among whole numbers, but not among amounts or dates.
+        may_be_codes &= self._is_mostly(r"^\d+$")
+        # Without a year of four digits, 20-45-77 is more likely a code than a date.
+        if kind == "date" and 2 * len(rows) > len(self._values) and not self._is_mostly(_YEAR):
+            return None
 
         advice = f"correct the file, or pass {declare} and on_error='skip' to drop such rows"
         if len(markers) == len(odd_values) <= len(NULL_SPELLINGS):
@@ -129,19 +142,10 @@ class TextColumn:
             advice = (
                 f"convert the column with .str.replace_all() and {'.cast()' if kind == 'number' else '.str.to_date()'}"
             )
-        if rows.tolist() == [0] and unknown:
+        if rows.tolist() == [0] and set(markers).difference(NULL_SPELLINGS):
             advice = f"if this line is the header, pass skip_rows=; otherwise {advice}"
-        is_same_length = len(pc.binary_length(self._values.filter(are_numbers(self._values))).unique()) == 1
-        has_digits_only = not pc.match_substring_regex(self._values, r"^-\d|\d[.,]\d").true_count
-        keeps_order = kind == "number" and is_same_length and has_digits_only and len(words) == len(odd_values)
-        return Ambiguity(
-            row=int(rows[0]),
-            problem=f"cannot be read as a {kind}",
-            advice=advice,
-            may_be_codes=may_be_codes,
-            is_single=len(odd_values) == 1,
-            keeps_order=keeps_order,
-        )
+        problem = f"cannot be read as a {kind}"
+        return Ambiguity(row=int(rows[0]), problem=problem, advice=advice, may_be_codes=may_be_codes)
 
     def missing_value_spellings(self) -> list[str]:
         """Return the values such as NA without which the column would have a type, or [] if it has others."""
@@ -149,3 +153,17 @@ class TextColumn:
         if is_missing.true_count and infer_type(self._values.filter(pc.invert(is_missing))) != pa.string():
             return python_values(self._values.filter(is_missing).unique())
         return []
+
+
+def _spread(values: pa.Array) -> pa.Array:
+    """Return some evenly spaced values."""
+    return values.take(number_column(np.arange(0, len(values), len(values) // _PROBE_ROWS + 1)))
+
+
+def _are_codes(words: Sequence[str], *, values: int) -> bool:
+    """Return whether the different words among a column's numbers or dates show that it is meant as text."""
+    unknown = [word for word in words if word not in NULL_SPELLINGS and not word.startswith("#")]
+    codes = list(filter(_CODE.fullmatch, unknown))
+    # A single code may be a mistyped number, except for one such as A-7 or 1.2.3 in a handful of rows.
+    is_evident = values < 10 and any(re.match(r"\D.*\d|.*\..*\.", code) for code in codes)
+    return len(codes) > 1 or is_evident or len(unknown) > _ODD_WORDS_MAX

@@ -90,6 +90,8 @@ def test_nothing_is_inferred_without_proof_or_against_an_option(text, options, f
     ("text", "message", "options"),
     [
         ("bolt,4.5\nnut,17\n", r"line 1: '4.5'.*names=", {"names": ["item", "stock"]}),
+        ("bolt,4\nnut,17\n", r"line 1: '4'.*names=", {"names": ["item", "stock"]}),
+        ("bolt,1990\nnut,1985\n", r"line 1: '1990'.*names=", {"names": ["item", "year"]}),
         ("item;a|b\nbolt;c|d\nnut;e|f\n", "line 1: .*delimiter=", {"delimiter": ";"}),
         ("item,stock\nbolt,4\nnut\n", 'line 3 .*ragged="fill"', {"ragged": "fill"}),
         ("Inventory\nitem,size\nbolt,S\nnut,M\n", "line 2 .*skip_rows=", {"skip_rows": 1}),
@@ -108,12 +110,22 @@ def test_refusal_names_the_line_and_an_option_that_helps(text, message, options)
         ("item,stock\nbolt,4\n,\nnut,17\n", "line 3: this row is empty"),
         ("item,stock\nbolt,4\nnut,17\nTotal,21\n", "line 4: the row with 'Total' may hold totals"),
         ("item,stock\nbolt,4\nnut,17\n,21\n", "line 4: the row with '21' may hold totals"),
-        ("bolt,4\nnut,17\n", "line 1: '4' looks like a value"),
+        ("item,2025\nnut,17\n", "line 1: '2025' looks like a value"),
     ],
 )
 def test_row_that_may_be_no_data_is_reported(text, warning, caplog):
     saved(text).count()
     assert warning in caplog.text
+
+
+@pytest.mark.parametrize("label", ["Total", "", "Total stock"])
+def test_row_of_totals_is_not_added_to_its_rows(label):
+    text = f"item,x\nbolt,4\nnut,17\n{label},21\n"
+    with pytest.raises(jr.SpecError, match=r"a.csv, line 4: .*filter.*types=\{'x': 'int64'\}"):
+        saved(text).select("x").aggregate(x=jr.Sum("x")).collect()
+    assert values_of(saved(text).filter(jr.col("item").is_in(["bolt", "nut"])).aggregate(x=jr.Sum("x"))) == [21]
+    assert values_of(saved(text, types={"x": "int64"}).aggregate(x=jr.Sum("x"))) == [42]
+    assert values_of(saved(text).sort("x")) == [4, 17, 21]
 
 
 @pytest.mark.parametrize(
@@ -171,6 +183,14 @@ def test_notation_is_read_if_stated_or_proven(texts, options, expected):
     [
         (["5", "120", "#REF!"], "line 4.*'#REF!'.*null_values="),
         (["5", "NA", "120"], "line 3.*'NA'.*null_values="),
+        (["15", "NULL", "20"], "line 3.*'NULL'.*null_values="),
+        (["5", "12x", "120"], "line 3.*'12x'.*null_values="),
+        (["5", "120", "<5", ">900"], "line 4.*'<5'"),
+        (["5", "120", "tbd", "open"], "line 4.*'tbd'"),
+        (["5", "120", "open", "open", "open"], "line 4.*'open'"),
+        (["5", "120", "1" * 25], "line 4.*'111"),
+        (["５", "１２０"], "line 2.*'５'"),
+        (["1. Februar 2025", "3. Januar 2025"], "line 2.*'1. Februar 2025'"),
         (["5", "(30)", "120"], r"line 3.*'\(30\)'.*types="),
         (["$5", "$120"], r"line 2.*'\$5'.*cast"),
         (["7", "1.250"], "line 3.*'1.250'.*decimal=','"),
@@ -188,6 +208,8 @@ def test_ambiguous_column_is_passed_on_but_never_ordered(texts, message, caplog)
     for ordered in (
         lambda: rows.sort("x"),
         lambda: rows.aggregate(x=jr.Sum("x")),
+        lambda: rows.select(y=jr.when(jr.col("x") != "NA").then(jr.col("x"))).sort("y"),
+        lambda: rows.select(y=jr.col("x") + jr.col("x")),
         lambda: rows.rename({"x": "y"}).filter(jr.col("y").fill_null("") > "5"),
         lambda: rows.select("id").join(rows, on="id").groupby("id").aggregate(x=jr.Max("x")),
     ):
@@ -200,7 +222,9 @@ def test_ambiguous_column_is_passed_on_but_never_ordered(texts, message, caplog)
     "texts",
     [
         ["80331", "01067", "n/a"],
-        ["80331", "10115", "unknown"],
+        ["20-45-77", "40-47-84"],
+        ["1" * 25, "2" * 20],
+        [*map(str, range(5, 25)), "12a", "7b"],
         ["900", "1200", "A-7"],
         ["1", "10", "2", "X", "Y"],
         ["1.2", "1.10", "1.2.3"],
