@@ -39,6 +39,13 @@ def sample_of(files: Sequence[InputFile]) -> Sequence[InputFile]:
     return files[:: max(1, step)]
 
 
+def cheap_to_open(files: Sequence[InputFile]) -> list[InputFile]:
+    """Return all files but the small remote ones, whose requests would double. Of those, return a sample."""
+    costly = [file for file in files if not is_local(file.url) and file.bytes <= SMALL_BYTES]
+    omitted = set(costly).difference(sample_of(costly))
+    return [file for file in files if file not in omitted]
+
+
 def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
     """Yield the results of a function that calls `open_input(file)`, in order. Remote files are read ahead.
 

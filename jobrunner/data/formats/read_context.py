@@ -69,9 +69,9 @@ class AmbiguousText(msgspec.Struct, frozen=True):
 
 
 @lru_cache(maxsize=256)
-def warn_once(message: str, level: int = logging.WARNING) -> None:
+def warn_once(message: str) -> None:
     """Log a message about an input only once, although several actions may plan the same source."""
-    logging.getLogger(__name__).log(level, "%s", message)
+    logging.getLogger(__name__).warning("%s", message)
 
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +116,7 @@ class ReadPlanning(msgspec.Struct, frozen=True, kw_only=True):
     scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
     expected: ExpectedColumns = ExpectedColumns()
     has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
+    has_compared_columns: bool = False  # A dataset has already found the files to agree about their names.
     is_read_here: bool = False  # The same format object will read the splits, so they need not carry its data.
     table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
     # The ranges of a join's keys, outside which rows may be skipped, and the columns to keep dictionary-encoded.

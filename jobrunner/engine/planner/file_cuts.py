@@ -87,6 +87,7 @@ class CutChooser(msgspec.Struct, frozen=True):
 
     def choose(self, goal: TaskGoal) -> None:
         context = with_planning(read_context(self.section), has_read_footers=self.workload.scan is not None)
+        context = with_planning(context, has_compared_columns=self.workload.is_narrowed)
         if isinstance(goal, RequiredTasks):
             context = replace(context, tasks=goal.count)
         else:

@@ -28,6 +28,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     calls_python: bool = False  # Processing a record takes much longer than decoding it.
     may_share_records: bool = True  # Several tasks may divide the records of a small file.
     scan: ScanWork | None = None  # Set if a dataset has read the Parquet footers of the input.
+    is_narrowed: bool = False  # A dataset has found the columns of the input, and chosen some.
 
 
 def workloads_of(graph: JobGraph, mappers: int | None = None) -> list[Workload]:
@@ -62,6 +63,7 @@ def workloads_of(graph: JobGraph, mappers: int | None = None) -> list[Workload]:
                 calls_python=stage.name in before_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
                 scan=scan_work_of(source.format),
+                is_narrowed=format is not source.format,
             )
             workloads.append(workload)
     return workloads

@@ -85,6 +85,11 @@ class SplitInput:
         elif split.files:
             task.split = UnknownSplit(len(split.files))
 
+    def describe_opened(self) -> str:
+        """Name the files that a record may be from, if it was buffered before its error."""
+        is_first = not self._files or self._url == self._files[0].url
+        return shown_url(self._url) + ("" if is_first else ", or from an earlier file of this task")
+
     @property
     def bytes(self) -> int:
         return sum(

@@ -179,6 +179,9 @@ class MapRunner:
             if isinstance(error, UnicodeDecodeError) and self.gives == "tables":
                 remedy = "set input.encoding correctly, or set input.errors = replace"
                 error.add_note(f"a column contains undecodable bytes: {remedy}")
+            is_copy = self.function.traits.functions == ()
+            if isinstance(error, BadOutput) and is_copy and isinstance(self._input, SplitInput):
+                error.add_note(f"the record is from {self._input.describe_opened()}")
             mark = self._reader.cursor.mark(is_durable=False)
             position = mark.position()
             is_detected_late = isinstance(error, _OUTPUT_ERRORS) and not isinstance(error, BadResult)

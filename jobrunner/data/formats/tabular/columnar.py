@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from typing import Any, BinaryIO, ClassVar, cast
 
@@ -15,11 +15,11 @@ from jobrunner.data.formats.column_options import with_stored_columns
 from jobrunner.data.formats.detection import HEAD_BYTES
 from jobrunner.data.formats.dict_rows import RowConversionError, repeated_name, rows_of
 from jobrunner.data.formats.file_checks import map_files, refuse_files, sample_of
-from jobrunner.data.formats.inputs import FileInputFormat, FileSource, FormatWrapper, SeekingFormat
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource, FormatWrapper, SeekingFormat, overrides
 from jobrunner.data.formats.lazy_imports import arrow, pa
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.options import check_choice
-from jobrunner.data.formats.read_context import ByteRange, ReadContext
+from jobrunner.data.formats.read_context import ByteRange, ReadContext, planning_of
 from jobrunner.data.formats.readers import open_range
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.scans import TableSize
@@ -28,7 +28,7 @@ from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import is_local, shown_url
-from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -63,6 +63,11 @@ class ColumnFormat(SeekingFormat):
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         from jobrunner.data.formats.tabular.widening import unified_schema
 
+        return unified_schema(self._matching_schemas(files, context))
+
+    def _matching_schemas(self, files: Sequence[InputFile], context: ReadContext) -> list[tuple[str, pa.Schema]]:
+        """Return the URL and the schema of each file. Raises SpecError if they disagree about the names."""
+
         def columns_of(file: InputFile) -> tuple[str, Sequence[str], pa.Schema]:
             with io.BufferedReader(cast(io.RawIOBase, open_input(file))) as stream:
                 reader = self.open_source().read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
@@ -70,7 +75,7 @@ class ColumnFormat(SeekingFormat):
 
         columns = list(map_files(columns_of, [file for file in files if file.bytes]))
         check_same_columns(((url, names) for url, names, _ in columns), selected=self.columns)
-        return unified_schema((url, schema) for url, _, schema in columns)
+        return [(url, schema) for url, _, schema in columns]
 
     def with_columns(self, schema: pa.Schema) -> FileInputFormat:
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
@@ -97,6 +102,12 @@ class ColumnFormat(SeekingFormat):
         if self.columns:
             expected += " with the requested columns"
         refuse_files(list(self._footer_problems(files, context)), expected)
+        # With `columns`, a task refuses each file that lacks one.
+        is_checked = bool(self.columns) or planning_of(context).has_compared_columns
+        if len(files) > 1 and not is_checked and not overrides(self, "read"):
+            # The task that reads a file reports these.
+            with suppress(TaskError, PermissionError):
+                self._matching_schemas(files, context)
         return unsplittable
 
     def _footer_problems(self, files: Sequence[InputFile], context: ReadContext) -> Iterator[str]:

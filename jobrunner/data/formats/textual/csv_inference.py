@@ -1,6 +1,5 @@
 """The types and notations of CSV columns, from a sample, and the warnings about what the sample leaves open."""
 
-import logging
 import math
 import re
 import shlex
@@ -16,7 +15,7 @@ from jobrunner.data.formats.read_context import AmbiguousText, ReadContext, plan
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_sampling import Sample, SampledBlock, take_sample
 from jobrunner.data.formats.textual.csv_text_columns import TextColumn
-from jobrunner.data.formats.values.notations import advice_for, fits, in_plain_notation, suits
+from jobrunner.data.formats.values.notations import advice_for, fits, in_plain_notation, option_for, suits
 from jobrunner.data.formats.values.text_types import infer_type, is_blank, parse_fitting
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
@@ -30,6 +29,7 @@ class InferredColumns(msgspec.Struct):
     types: dict[str, pa.DataType] = {}
     blank: list[str] = []  # The columns that are text only because no value was seen.
     notations: dict[str, str] = {}
+    choices: dict[str, str] = {}  # For the log: the notations that no option states, each with a file.
     ambiguous: dict[str, AmbiguousText] = {}
 
 
@@ -117,7 +117,7 @@ class _Inference:
                 f"have {proven!r}; if that is intended, {advice_for([proven])}"
             )
         if proven:
-            warn_once(f"{self._url}: the column {name!r} is read in the notation {proven!r}", logging.INFO)
+            self.result.choices[f"{option_for(proven)} for {name!r}"] = self._url
         return remembered if known_type is None or not remembered or suits(remembered, known_type) else ""
 
     def find_thousands(self) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import io
 import json
-import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -16,7 +15,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from jobrunner.data.formats.column_names import check_same_columns
-from jobrunner.data.formats.file_checks import map_files, sample_of
+from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.read_context import (
     AMBIGUOUS_COLUMNS,
@@ -35,32 +34,25 @@ from jobrunner.data.formats.textual.csv_sample import sample_once
 from jobrunner.data.formats.textual.csv_sampling import sampled_files
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import is_utf8_encodable, shown_url
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.spec.plan_values import InputFile
 
-logger = logging.getLogger(__name__)
-
 
 def check_columns(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
-    """Raise SpecError if the options name columns that no file has, or if some files disagree about theirs."""
+    """Raise SpecError if the options name columns that no file has, or if the files disagree about theirs."""
     files = [file for file in files if file.bytes]
-    # Newer files tend to sort last, and to have more columns.
-    sample = sample_of(files[::-1])
     try:
-        headers = _headers(options, sample, context)
+        headers, choices = _headers(options, files, context)
     except (PermissionError, TaskError):
         # The task that reads the file reports this.
         return
 
+    _log_inferred(choices)
     described = (names for file, header in headers.items() if header for names in (header, file_columns(file)))
     known_columns = dict.fromkeys(chain.from_iterable(described))
-    if known_columns.keys() >= {*options.types, *options.columns}:
-        return
-    if known_columns:
-        problem = _describe_unknown(options, known_columns)
-        if len(sample) == len(files):
-            raise SpecError(problem)
-        logger.warning("%s, based on %d of %d files", problem, len(sample), len(files))
+    if known_columns and not known_columns.keys() >= {*options.types, *options.columns}:
+        raise SpecError(_describe_unknown(options, known_columns))
 
 
 def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
@@ -83,7 +75,8 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     files = [file for file in files if file.bytes]
     first_files: dict[str, InputFile] = {}
     repeated: dict[str, str] = {}
-    for file, header in _headers(options, files, context).items():
+    headers, choices = _headers(options, files, context)
+    for file, header in headers.items():
         for name in header:
             first_files.setdefault(name, file)
         for name in repeated_names(header):
@@ -119,8 +112,10 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
         question = repr((type(options), astuple(options), untyped_names, has_all_files, read_settings, expected))
         inferred = sample_once(sampled, infer, question=question)
         types |= inferred.types
+        choices |= inferred.choices
         notes |= {BLANK_COLUMNS: inferred.blank, NOTATIONS: inferred.notations, AMBIGUOUS_COLUMNS: inferred.ambiguous}
 
+    _log_inferred(choices)
     metadata = {key: json.dumps(msgspec.to_builtins(note)) for key, note in notes.items() if note} or None
     return pa.schema([(name, types.get(name, pa.string())) for name in names], metadata)
 
@@ -128,29 +123,41 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
-def _headers(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> dict[InputFile, Sequence[str]]:
-    """Return the column names of each file, and log what was inferred. Raises SpecError if the files disagree."""
+def _log_inferred(choices: Mapping[str, str]) -> None:
+    """Log in one line what is not read by the defaults. `choices` has the first file of each."""
+    by_file: dict[str, list[str]] = {}
+    for choice, url in choices.items():
+        by_file.setdefault(url, []).append(choice)
+    if parts := [f"{url} is read with {', '.join(own):.300}" for url, own in by_file.items()]:
+        warn_once(f"inferred: {first_few(parts, 3, '; ')}")
+
+
+def _headers(
+    options: CsvOptions, files: Sequence[InputFile], context: ReadContext
+) -> tuple[dict[InputFile, Sequence[str]], dict[str, str]]:
+    """Return the column names of each file, and the inferred layouts. Raises SpecError if the files disagree."""
     headers = {}
-    logged = set()
-    for file, (names, layout) in zip(files, map_files(partial(_header_of, options, context), files), strict=True):
+    choices: dict[str, str] = {}
+    doubts = set()
+    untyped_options = replace(options, types={})
+    results = map_files(partial(_header_of, untyped_options, context), files)
+    for file, (names, layout) in zip(files, results, strict=True):
         headers[file] = names
         # One file stands for all that are alike.
-        if layout.doubt and layout.doubt not in logged:
+        if layout.doubt and layout.doubt not in doubts:
             warn_once(f"{shown_url(file.url)}, {layout.doubt}")
-        inferred = ", ".join(layout.inferred)
-        if inferred and inferred not in logged:
-            warn_once(f"{shown_url(file.url)} is read with {inferred}", logging.INFO)
-        logged |= {layout.doubt, inferred}
+        doubts.add(layout.doubt)
+        if layout.inferred:
+            choices.setdefault(", ".join(layout.inferred), shown_url(file.url))
     columns = ((file.url, names) for file, names in headers.items())
     check_same_columns(columns, selected=options.columns, declared=options.types)
-    return headers
+    return headers, choices
 
 
 def _header_of(options: CsvOptions, context: ReadContext, file: InputFile) -> tuple[Sequence[str], Layout]:
     """Return the column names of a file, and its layout. Raises SpecError if its header would be read as a row."""
-    untyped_options = replace(options, types={})
     # It opens the file itself.
-    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped_options)
+    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), options)
     if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
         raise SpecError(
             f"names={list(options.names)} is for files without a header, but {shown_url(file.url)} "

@@ -23,7 +23,7 @@ from jobrunner.data.formats.column_names import check_same_columns
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content, open_text
 from jobrunner.data.formats.dict_rows import rows_of
-from jobrunner.data.formats.file_checks import map_files, sample_of
+from jobrunner.data.formats.file_checks import cheap_to_open, map_files
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
 from jobrunner.data.formats.lazy_imports import (
     arrow,
@@ -81,6 +81,7 @@ from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encode
 from jobrunner.data.formats.used_paths import PathStep, UsedPath
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
+from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
@@ -172,7 +173,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         if len(files) > 1 and not overrides(self, "read"):
             # The task that reads a file reports these.
             with suppress(TaskError, PermissionError):
-                self._check_same_fields(sample_of([file for file in files if file.bytes]), context)
+                self._check_same_fields(cheap_to_open([file for file in files if file.bytes]), context)
         return unsplittable
 
     def _check_same_fields(self, files: Sequence[InputFile], context: ReadContext) -> None:
@@ -217,6 +218,10 @@ def _first_objects(file: InputFile, *, encoding: str) -> list[dict[str, Any]]:
     with open_input(file) as stream:
         text = open_text(stream, file.url, encoding=encoding)
         head, _ = text.decode_losslessly(text.head + read_exactly(text.file, _FIRST_OBJECTS_BYTES))
+    return _objects_in(head)
+
+
+def _objects_in(head: str) -> list[dict[str, Any]]:
     objects: list[dict[str, Any]] = []
     end = 0
     with suppress(ValueError, RecursionError):
@@ -436,6 +441,7 @@ class JsonReader(LineReader):
         if head.lstrip().startswith(b"["):
             head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
             self._text = msgspec.structs.replace(self._text, head=head)
+        self._refuse_other_spellings(head)
         if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
             return file, size, start, end
         if end < size:
@@ -443,6 +449,20 @@ class JsonReader(LineReader):
         lines = DocumentLines(file, self.url, is_array=head.lstrip().startswith(b"["), offset=self._text.start_offset)
         self._text = msgspec.structs.replace(self._text, head=lines.convert(head))
         return cast(BinaryIO, lines), UNBOUNDED_SIZE, 0, UNBOUNDED_SIZE
+
+    def _refuse_other_spellings(self, head: bytes) -> None:
+        """Raise BadInput if the file spells a used field differently. The submitter opens only some remote files."""
+        used = self.options.columns or self._hints.used_fields or ()
+        supplied = {*self._hints.joined_fields, *file_columns(self._range.file)}
+        absent = [name for name in used if name not in supplied and name.isascii() and f'"{name}"'.encode() not in head]
+        if not absent or is_local(self.url):
+            return
+        names = sorted(set().union(*_objects_in(head[:_FIRST_OBJECTS_BYTES].decode(self._text.encoding, "replace"))))
+        fields = [("the job", absent), (self.url, names)]
+        try:
+            check_same_columns(fields, selected=used, declared=self.options.types, may_be_unrelated=True)
+        except SpecError as error:
+            raise BadInput(error.message, url=self.url, offset=0) from None
 
     @cached_property
     def _defaults(self) -> dict[str, object]:

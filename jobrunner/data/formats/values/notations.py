@@ -75,9 +75,12 @@ def notation_advice(text: str, data_type: pa.DataType) -> str:
     return advice_for([notation for notation in candidates if fits(text_column([text]), notation)])
 
 
+def option_for(notation: str) -> str:
+    return f"{'date_format' if is_date_format(notation) else 'decimal'}={notation!r}"
+
+
 def advice_for(notations: list[str]) -> str:
-    options = [f"{'date_format' if is_date_format(notation) else 'decimal'}={notation!r}" for notation in notations]
-    return f"pass {' or '.join(options)}" if options else ""
+    return f"pass {' or '.join(map(option_for, notations))}" if notations else ""
 
 
 def _iso_dates(texts: pa.Array, format: str) -> pa.Array:

@@ -56,7 +56,8 @@ def values_of(dataset):
 )
 def test_layout_is_inferred_by_datasets_and_jobs(text, caplog):
     assert saved(text).collect() == ROWS
-    assert not caplog.messages
+    assert len(caplog.messages) <= 1
+    assert all(message.startswith("inferred: ") for message in caplog.messages)
     jr.Job(map=lambda row: [(row["item"], row["stock"])], input_format="csv").run(
         input="a.csv", output="o", inline=True
     )
@@ -149,7 +150,7 @@ def test_too_many_columns_and_too_deep_nesting_are_refused():
         saved("a," * 100_000 + "b\n").collect()
     for depth in (49, 600):
         Path("a.jsonl").write_text('{"a": ' + "[" * depth + "1" + "]" * depth + "}\n")
-        with pytest.raises(jr.JobrunnerError, match="'a': more than 48 levels"):
+        with pytest.raises(jr.JobrunnerError, match=r"(?s)'a': more than 48 levels.*from .*/a\.jsonl"):
             jr.read_json("a.jsonl").write_parquet("out", inline=True)
 
 
@@ -240,7 +241,18 @@ def test_column_that_the_job_parses_itself_stays_text(caplog):
     days = column(["13/03/2025"]).rename({"x": "day"}).select(x=jr.col("day").str.to_date("%d/%m/%Y"))
     assert values_of(days) == [date(2025, 3, 13)]
     assert values_of(column(["2,5"]).select(x=jr.col("x").str.replace_all(",", ".").cast("float64")).sort("x")) == [2.5]
+    assert all(message.endswith("delimiter=';'") for message in caplog.messages)
+
+
+def test_one_line_shows_what_was_inferred(caplog):
+    saved("day,x\n2025-01-13,2.5\n").collect()
+    saved("day;x\n13.01.2025;2,5\n", delimiter=";", decimal=",", date_format="%d.%m.%Y").collect()
     assert not caplog.messages
+    saved("Report\nday;x\n13.01.2025;2,5\n").collect()
+    (message,) = caplog.messages
+    assert message.endswith(
+        "a.csv is read with delimiter=';', skip_rows=1, date_format='%d.%m.%Y' for 'day', decimal=',' for 'x'"
+    )
 
 
 def test_value_in_another_notation_is_a_bad_record():
@@ -292,8 +304,45 @@ def test_file_with_other_names_is_refused(format, other):
         jr.read("in", format).aggregate(x=jr.Sum("net_price")).collect()
 
 
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet", "arrow"])
+def test_job_compares_files_beyond_the_sample(format, monkeypatch):
+    monkeypatch.setattr("jobrunner.data.formats.file_checks._SAMPLE_MAX", 2)
+    for number in range(7):
+        save_as(format, f"{number}", {"id": 1, "Price" if number == 3 else "price": 3})
+    job = jr.Job(map=lambda row: [(0, row.get("price"))], input_format=format)
+    with pytest.raises(jr.SpecError, match=r"'Price' in .*in/3"):
+        job.run(input="in", output="out", inline=True)
+
+
+def test_task_compares_a_remote_file_that_the_submitter_has_not_opened(monkeypatch):
+    monkeypatch.setattr("jobrunner.data.formats.textual.jsonl.cheap_to_open", lambda files: files[:1])
+    monkeypatch.setattr("jobrunner.data.formats.textual.jsonl.is_local", lambda url: False)
+    save_as("jsonl", "1", {"id": 1, "price": 3})
+    save_as("jsonl", "2", {"id": 2})
+    total = jr.read_json("in").aggregate(x=jr.Sum("price"))
+    assert total.collect(inline=True) == [{"x": 3}]
+    save_as("jsonl", "3", {"id": 3, "Price": 5})
+    with pytest.raises(jr.JobrunnerError, match=r"'Price' in .*in/3"):
+        total.collect(inline=True)
+
+
+def test_type_of_a_column_that_no_file_has_is_refused(monkeypatch):
+    monkeypatch.setattr("jobrunner.data.formats.file_checks._SAMPLE_MAX", 2)
+    for number in range(7):
+        save_as("csv", f"{number}", {"id": 1, "price": 3})
+    job = jr.Job(map=lambda row: [(0, row["price"])], input_format=jr.Csv(types={"prize": "int64"}))
+    with pytest.raises(jr.SpecError, match="types= names 'prize'"):
+        job.run(input="in", output="out", inline=True)
+
+
 @pytest.mark.parametrize(
-    ("format", "read"), [("csv", jr.read_csv), ("jsonl", jr.read_json), ("parquet", jr.read_parquet)]
+    ("format", "read"),
+    [
+        ("csv", jr.read_csv),
+        ("jsonl", jr.read_json),
+        ("parquet", jr.read_parquet),
+        ("arrow", lambda url, columns: jr.read(url, jr.Arrow(columns=columns))),
+    ],
 )
 def test_columns_option_decides_which_spellings_matter(format, read):
     save_as(format, "first", {"id": 1, "price": 3})
@@ -381,4 +430,4 @@ def test_random_table_in_random_layouts(seed, caplog):
         assert read(date_format=date_format) == expected
     else:
         assert read() == expected
-        assert all("not splittable" in message for message in caplog.messages)
+        assert all("not splittable" in message or message.startswith("inferred: ") for message in caplog.messages)

@@ -117,7 +117,7 @@ def test_typed_csv_column_may_be_absent_but_not_misspelled() -> None:
     write("in/b", b"id\n1\n")
     assert read("in", shape) == [{"id": "0", "amount": 9}, {"id": "1"}]
     write("in/c", b" Amount\n10\n")
-    with pytest.raises(SpecError, match=r"'Amount' of .*in/c is spelt 'amount'"):
+    with pytest.raises(SpecError, match=r"is spelt 'Amount' in .*in/c"):
         read("in", shape)
 
 
