@@ -10,7 +10,7 @@ The planner learns everything else from a format's `DataSource`. The default sou
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, BinaryIO, ClassVar, overload
 
 import msgspec
@@ -184,8 +184,14 @@ class FormatScan(TableScan):
 
 def overrides(format: object, *methods: str) -> bool:
     """Return whether a class of the user's defines one of these methods of a format."""
-    users_classes = (cls for cls in type(format).__mro__ if not cls.__module__.startswith("jobrunner."))
-    return any(method in vars(cls) for cls in users_classes for method in methods)
+    format_class: type = type(format)
+    return any(method in vars(cls) for cls in _users_classes(format_class) for method in methods)
+
+
+@lru_cache(maxsize=64)
+def _users_classes(format_class: type) -> list[type]:
+    """This is asked several times for each file."""
+    return [cls for cls in format_class.__mro__ if not cls.__module__.startswith("jobrunner.")]
 
 
 def has_own_schema(format: InputFormat) -> bool:

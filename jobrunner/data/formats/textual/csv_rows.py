@@ -68,7 +68,7 @@ class CsvRowReader(LineReader):
     _state: _ParserState
     _range_start = 0
     _examined_block = (b"", True)  # The last block and result of `_lines_are_rows`.
-    _checked_block = (b"", True)  # The last argument and result of `_has_valid_quotes`.
+    _checked_block: tuple[bytes, Sequence[int]] = (b"", ())  # The last argument and result of `_stray_quotes_in`.
     _has_misquoted_row = False  # A row in the byte range was skipped because of malformed quoting.
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: CsvOptions) -> None:
@@ -167,8 +167,7 @@ class CsvRowReader(LineReader):
     def _lines_with_stray_quotes(self) -> dict[int, bytes]:
         """Return the lines that have a quote inside a field, by offset. Each line must have an even number."""
         data = self._data
-        positions = _stray_quotes(data, quote=self.options.quote, delimiter=self._delimiter)
-        starts = {data.rfind(b"\n", 0, position) + 1 for position in positions.tolist()}
+        starts = {data.rfind(b"\n", 0, position) + 1 for position in self._stray_quotes_in(data)}
         return {start: data[start : data.find(b"\n", start) + 1 or None] for start in starts}
 
     def _has_known_records(self, data: bytes, start: int) -> bool:
@@ -280,7 +279,12 @@ class CsvRowReader(LineReader):
             return
 
         def parse(block: bytes) -> Iterable[object]:
-            return self._parse_columns(self._decode_text(self._without_misquoted(block)))
+            rest = self._without_misquoted(block)
+            if rest is block:
+                return self._parse_columns(self._decode_text(block))
+            # Rows are dropped only from a block whose lines are rows.
+            self._state.expects_header = False
+            return ()
 
         counters = self._counters
         skip_record = self.skip_record
@@ -295,14 +299,15 @@ class CsvRowReader(LineReader):
 
     def _has_valid_quotes(self, data: bytes) -> bool:
         """Return True if all quotes are balanced, and each one delimits a field or is doubled inside one."""
+        return not len(self._stray_quotes_in(data))
+
+    def _stray_quotes_in(self, data: bytes) -> Sequence[int]:
         # Several steps ask about the same block.
         if data is not self._checked_block[0]:
             quote = self.options.quote
             has_quotes = bool(quote) and quote.encode() in data
-            self._checked_block = (
-                data,
-                not has_quotes or not len(_stray_quotes(data, quote=quote, delimiter=self._delimiter)),
-            )
+            offsets = _stray_quotes(data, quote=quote, delimiter=self._delimiter) if has_quotes else ()
+            self._checked_block = data, cast(Sequence[int], offsets)
         return self._checked_block[1]
 
     def _has_escapes(self, data: bytes) -> bool:

@@ -102,6 +102,10 @@ class _SampleReader(CsvBatchReader):
         # No error of a sample is shown, so it is not worth a scan of the file.
         return f"byte {offset}"
 
+    def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
+        # Tasks report undecodable lines. Skipping or counting them here would only be slow.
+        return data.decode(self._text.encoding, "replace")
+
     def sample_file(self, budget_bytes: int) -> list[SampledBlock]:
         """Return about `budget_bytes` of the file's rows."""
         file = self._range.file
@@ -168,7 +172,6 @@ def sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> Se
 def take_sample(options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext) -> Sample:
     """Return a sample of the named columns. A file's unused budget goes to later files."""
     untyped_options = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
-    # Tasks report undecodable lines. Skipping each of them here would only be slow.
     context = replace(context, errors="replace")
     blocks = []
     delimiters = set()

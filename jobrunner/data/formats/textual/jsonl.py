@@ -607,7 +607,7 @@ class JsonReader(LineReader):
                 return _decode_lines(data, _decoder(columns or None, parse_float))
         spans = pairwise([0, *self._cuts_within_lines(data), len(data)])
         separated = b"\n".join(data[start:end] for start, end in spans)
-        lines = [line for line in self._lines(separated) if line.strip(_BLANK)]
+        lines = (line for line in self._lines(separated) if line.strip(_BLANK))
         values = [self._decode_line(index, line, parse_float) for index, line in enumerate(lines)]
         if not columns:
             return values

@@ -307,10 +307,7 @@ class LineReader(RecordReader):
 
     def _record_ends(self, data: bytes) -> list[int]:
         """Return the end offset of each record in a block of complete lines."""
-        ends = [match.end() for match in re.finditer(b"\n", data)]
-        if data.endswith(b"\n"):
-            return ends
-        return [*ends, len(data)]
+        return [*line_starts(data)[1:].tolist(), len(data)]
 
     def _read_range(self) -> Iterator[bytes]:
         for data in self._whole_lines(*self._open()):
