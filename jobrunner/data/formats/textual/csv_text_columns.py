@@ -34,6 +34,8 @@ _DAY_AND_MONTH = rf"\d\d?[/.-]\d\d?[/.-]|\d\d?\.?[ -]\pL{{3,9}}\.?[ -]|{_MONTH} 
 _SHORT_DATE = rf"\d\d?/\d\d?/\d\d|\d\d\.\d\d\.\d\d|\d\d-\d\d-\d\d|\d\d?[ -]{_MONTH}[ -]\d\d"
 _DATE = rf"^(({_DAY_AND_MONTH}){_YEAR}|{_YEAR}[/.-]\d\d?[/.-]\d\d?|{_SHORT_DATE}){_TIME}$"
 _ISO_FORMAT = "%Y-%m-%d"
+# Such times stay text if they have nanoseconds, but that does not change their order.
+_ORDERED_TIMES = [rf"^\d{{4}}-\d\d-\d\d{separator}\d\d:\d\d:[\d.]+$" for separator in " T"]
 
 
 class Ambiguity(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +78,8 @@ class TextColumn:
     def ambiguity(self, *, decimal: str, date_format: str) -> Ambiguity | None:
         """Return why a column of text looks like something else, or None if it does not."""
         if self._is_mostly(_DATE):
+            if any(pc.match_substring_regex(self._values, pattern).false_count == 0 for pattern in _ORDERED_TIMES):
+                return None
             formats = [_ISO_FORMAT, date_format, *DATE_FORMATS, *(format.replace("Y", "y") for format in DATE_FORMATS)]
             return self._ambiguity_among(list(dict.fromkeys(filter(None, formats))), pa.timestamp("us"), kind="date")
         if not self._is_mostly(_AMOUNT) or self._is_mostly(_LONG_ID):

@@ -223,6 +223,7 @@ def test_ambiguous_column_is_passed_on_but_never_ordered(texts, message, caplog)
     "texts",
     [
         ["80331", "01067", "n/a"],
+        ["2025-03-02 10:00:00.123456789", "2025-03-02 09:00:00.123456781"],
         ["20-45-77", "40-47-84"],
         ["1" * 25, "2" * 20],
         [*map(str, range(5, 25)), "12a", "7b"],
