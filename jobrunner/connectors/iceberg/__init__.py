@@ -2,7 +2,7 @@
 
 format.py             the public class Iceberg and its sink, which import neither pyarrow nor pyiceberg
 catalog.py            snapshots and commits
-static.py             tables that are read by their path
+static.py, names.py   tables that are read by their path
 deletes.py            the delete files of each data file
 pruning.py            the manifests and files that a filter needs
 catalog_requests.py   timeouts and retries

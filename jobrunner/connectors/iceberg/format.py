@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import force_setattr
 
+from jobrunner.connectors.iceberg.names import METADATA_SUFFIX, VERSION_HINT
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.storage.filesystem import exists, storage_errors
@@ -25,9 +26,6 @@ from jobrunner.lakehouse.format.table import (
 )
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
-
-METADATA_SUFFIX = ".metadata.json"
-VERSION_HINT = "metadata/version-hint.text"
 
 _TRANSFORM = re.compile(
     r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"

@@ -5,7 +5,7 @@ from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import StaticTable
 
 from jobrunner.connectors.iceberg.file_io import StorageFileIO
-from jobrunner.connectors.iceberg.format import METADATA_SUFFIX, VERSION_HINT
+from jobrunner.connectors.iceberg.names import METADATA_SUFFIX, VERSION_HINT
 from jobrunner.data.storage.filesystem import exists, open_input
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError

@@ -4,7 +4,7 @@ import math
 import re
 import shlex
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from operator import attrgetter
 
 import msgspec
@@ -109,6 +109,8 @@ class _Inference:
             proven = column.proven_notation(
                 has_decimal=bool(options.decimal), has_date_format=bool(options.date_format)
             )
+        if proven and len(self._sample.delimiters) > 1:
+            self._check_each_layout(name, proven)
         remembered = self._expected.notations.get(name, proven)
         if proven and proven != remembered:
             # Skipping only the values that do not fit would leave the others misread.
@@ -119,6 +121,20 @@ class _Inference:
         if proven:
             self.result.choices[f"{option_for(proven)} for {name!r}"] = self._url
         return remembered if known_type is None or not remembered or suits(remembered, known_type) else ""
+
+    def _check_each_layout(self, name: str, notation: str) -> None:
+        """Files with another delimiter come from another program, so 1,5 in one proves nothing about 1.250 in them."""
+        for part in self._sample.by_delimiter():
+            texts = part.column(name)
+            inferred = infer_type(texts)
+            reads_the_same = is_blank(texts) or inferred not in (pa.string(), pa.float64())
+            own = TextColumn(name, texts).proven_notation(has_decimal=False, has_date_format=False)
+            if not reads_the_same and own != notation:
+                raise SpecError(
+                    f"input: {part.place_in_column(name, 0)}: only files with another delimiter show how the column "
+                    f"{name!r} is written; if it is the same here, {advice_for([notation])}, and otherwise read these "
+                    "files separately, and combine the datasets with union()"
+                )
 
     def find_thousands(self) -> None:
         """Make text of floats such as 1.250, if the files use decimal commas, or the semicolons that go with them."""
@@ -176,16 +192,17 @@ class _Inference:
 
 def _warn_of_empty_row(sample: Sample) -> None:
     if empty_row := next((block.empty_row for block in sample.blocks if block.empty_row), None):
-        fix = "if they are not data, drop them with .drop_nulls() or .filter()"
+        fix = "if they are not data, drop them with .filter(col(name).is_not_null())"
         warn_once(f"{sample.place(empty_row)}: this row is empty, and such rows are counted too; {fix}")
 
 
 def _find_totals(sample: Sample, columns: InferredColumns) -> None:
     """Mark the columns of numbers in the first row of totals, and warn of that row."""
     for _, group in groupby(sample.blocks, key=lambda block: block.url):
-        blocks = list(group)
+        *blocks, last = group
+        blocks.append(msgspec.structs.replace(last, batch=_without_empty_end(last.batch)))
         batch = blocks[-1].batch
-        if not blocks[-1].is_last or not (label := _label_of_totals(blocks, columns)):
+        if not (last.is_last and len(batch)) or not (label := _label_of_totals(blocks, columns)):
             continue
         place = sample.place(blocks[-1].position(len(batch) - 1))
         message = f"{place}: the row with {label!r:.100} may hold totals; if so, drop it with .filter()"
@@ -194,6 +211,12 @@ def _find_totals(sample: Sample, columns: InferredColumns) -> None:
             advice = f"otherwise pass types={{{name!r}: {str(columns.types[name]).replace('double', 'float64')!r}}}"
             columns.ambiguous[name] = AmbiguousText(f"{message}, and {advice}", has_total=True)
         return
+
+
+def _without_empty_end(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Spreadsheets may save empty rows below the totals."""
+    ends = (pc.indices_nonzero(pc.binary_length(column))[-1:].to_pylist() for column in batch.columns)
+    return batch.slice(0, 1 + max(chain.from_iterable(ends), default=-1))
 
 
 def _numbers_in_last_row(batch: pa.RecordBatch, columns: InferredColumns) -> list[str]:

@@ -43,6 +43,7 @@ _REMOTE_SCAN_BYTES_MAX = 1 << 20
 
 class SampledBlock(msgspec.Struct, frozen=True):
     url: str
+    delimiter: str
     batch: pa.RecordBatch
     positions: RecordReader
     empty_row: RecordPosition | None  # The first row that has only delimiters.
@@ -64,6 +65,11 @@ class Sample(msgspec.Struct, frozen=True):
     def column(self, name: str) -> pa.Array:
         """Return a column's text, from the files that have it."""
         return pa.concat_arrays([arrow.text_column([]), *(block.batch[name] for block in self._blocks_with(name))])
+
+    def by_delimiter(self) -> list[Sample]:
+        """Divide the sample by the files' delimiters."""
+        groups = ([block for block in self.blocks if block.delimiter == each] for each in sorted(self.delimiters))
+        return [msgspec.structs.replace(self, blocks=blocks) for blocks in groups]
 
     def place_in_column(self, name: str, row: int) -> str:
         """Return the file and the line of a row of `column(name)`."""
@@ -147,7 +153,8 @@ class _SampleReader(CsvBatchReader):
         # A task will handle the error later, according to the job's settings.
         with suppress(BadInput):
             for batch in self.batches():
-                blocks.append(SampledBlock(self.url, batch, self.positions(len(batch)), self._empty_row()))
+                positions = self.positions(len(batch))
+                blocks.append(SampledBlock(self.url, self._delimiter, batch, positions, self._empty_row()))
                 self.text_bytes += len(self._data)
                 self.has_multiline_rows |= may_span_lines(
                     self._data, quote=self.options.quote, escape=self.options.escape

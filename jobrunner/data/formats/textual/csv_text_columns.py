@@ -13,7 +13,14 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.data.formats.textual.csv_layout import NULL_SPELLINGS
-from jobrunner.data.formats.values.notations import DATE_FORMATS, NUMBER_PATTERNS, advice_for, fits, in_plain_notation
+from jobrunner.data.formats.values.notations import (
+    DATE_FORMATS,
+    NUMBER_PATTERNS,
+    advice_for,
+    fits,
+    in_plain_notation,
+    option_for,
+)
 from jobrunner.data.formats.values.text_types import are_numbers, blank_as_null, infer_type, parse_fitting
 from jobrunner.support.system.imports import pc
 
@@ -139,6 +146,8 @@ class TextColumn:
         if kind == "date" and 2 * len(rows) > len(self._values) and not self._is_mostly(_YEAR):
             return None
 
+        if best[0] not in (".", _ISO_FORMAT):
+            declare += f", {' or '.join(map(option_for, best))}"
         advice = f"correct the file, or pass {declare} and on_error='skip' to drop such rows"
         if len(markers) == len(odd_values) <= len(NULL_SPELLINGS):
             advice = f"pass null_values={markers} to read it as None, or {advice}"

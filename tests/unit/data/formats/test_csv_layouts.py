@@ -432,3 +432,25 @@ def test_random_table_in_random_layouts(seed, caplog):
     else:
         assert read() == expected
         assert all("not splittable" in message or message.startswith("inferred: ") for message in caplog.messages)
+
+
+def test_notation_of_one_layout_proves_nothing_about_another():
+    saved("id;x\n1;1,5\n", "in/1.csv")
+    saved("id,x\n2,7\n", "in/2.csv")
+    assert values_of(jr.read_csv("in")) == [1.5, 7]
+    saved("id,x\n3,1.250\n", "in/3.csv")
+    with pytest.raises(jr.SpecError, match=r"another delimiter.*decimal=','.*union"):
+        jr.read_csv("in").collect()
+
+
+def test_totals_above_an_empty_row_are_not_added():
+    rows = saved("name;x\na;10\nb;20\nc;5\nTotal;35\n;\n")
+    with pytest.raises(jr.SpecError, match="may hold totals"):
+        rows.aggregate(x=jr.Sum("x")).collect()
+
+
+def test_advice_for_a_word_among_local_dates_keeps_the_dates():
+    days = ["28.02.2026", "27.02.2026", "26.02.2026", "25.02.2026", "open"]
+    with pytest.raises(jr.SpecError, match=r"date_format='%d.%m.%Y' and on_error='skip'"):
+        column(days).sort("x").collect()
+    assert len(values_of(column(days, types={"x": "date32"}, date_format="%d.%m.%Y", on_error="skip"))) == 4
