@@ -172,7 +172,7 @@ def test_batch_reader_matches_line_reader(data: bytes, cut: int) -> None:
 def test_undecodable_bytes_error_reports_position(tmp_path: Path) -> None:
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
-    with pytest.raises(BadInput, match="byte 0xff at 6"):
+    with pytest.raises(BadInput, match="line 2 at byte 5: byte 0xff"):
         list(readers(path, [FileRange(0, 0, 9)], "strict")[1])
 
 

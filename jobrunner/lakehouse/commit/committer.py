@@ -364,6 +364,8 @@ class LakehouseAttempt(AttemptFiles):
 
     def _delete_files(self) -> None:
         self._job.directory.delete(*self._paths)
+        # An attempt whose copy of finished work has failed goes on to run its task, and claims its token again.
+        self._job.directory.delete(f"{self._job.staging}/attempts/{self._token}")
         if not self._job.directory.exists(self._job.gate):
             self._job.directory.delete(self._job.listing_path(self._token))
             self._job.directory.prune(self._job.staging)

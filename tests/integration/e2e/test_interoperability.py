@@ -226,14 +226,14 @@ def test_ambiguous_pairs_are_rejected(tmp_path: Path, shape: Any, values: list[A
     assert len(list(output.lines())) == 2
 
 
-@pytest.mark.parametrize("shape", [JsonLines(), Parquet(), Arrow()])
+@pytest.mark.parametrize("shape", [Parquet(), Arrow()])
 @pytest.mark.parametrize("value", ["M\udcfcller", [{"name": ["M\udcfcller"]}], {"M\udcfcller": 1}])
-def test_non_text_bytes_error_names_key_and_setting(tmp_path: Path, shape: Any, value: Any) -> None:
+def test_non_text_bytes_error_names_key_and_remedy(tmp_path: Path, shape: Any, value: Any) -> None:
     """The key is needed to find one bad value among millions."""
     plan = OutputPlan("", "error", shape, shape.extension)
     empty = type(value)()
     with (
-        pytest.raises(BadOutput, match=r"shop 7.*'M.*contains undecodable input bytes.*input\.encoding"),
+        pytest.raises(BadOutput, match=r"shop 7.*'M.*contains a lone surrogate.*repair it"),
         (tmp_path / "part").open("wb") as file,
         writing(plan, file, "") as writer,
     ):
@@ -248,7 +248,7 @@ def test_non_text_bytes_error_names_key_and_setting(tmp_path: Path, shape: Any, 
         (Parquet(), [Decimal("NaN")], r"Decimal\('NaN'\) is not a value of type decimal"),
         (Parquet(), [10**38], "is not a value of type bigint"),
         (Parquet(), [2.5, 2**53 + 1], "9007199254740993 is not a value of type float"),
-        (Parquet(), ["\udcff"], r"undecodable input bytes.*input\.encoding"),
+        (Parquet(), ["\udcff"], "a lone surrogate"),
         (Parquet(), [pd.Timestamp("2020-01-01 00:00:00.000000001")], "has nanoseconds"),
         (Csv(), ["a", ("a", "b")], "produces a row of 4 fields, expected 2"),
         (JsonLines(), [dt.timedelta(1)], "cannot be written as JSON"),

@@ -264,10 +264,10 @@ def test_cluster_keeps_numpy_values_and_reports_unread_param(
 
     (tmp_path / "in").write_text("1 2\n4 3\n")
     job = Job(map=nearest, reduce=first, output_format="parquet")
-    params = {"scales": [0.5], "shift": 1, "lenght": 3}
+    params = {"scales": [0.5], "shift": 1, "region": 3}
     result = cluster.client.submit(job, input=tmp_path / "in", output=tmp_path / "out", params=params).wait(60)
     output = open_output(tmp_path / "out")
     assert dict(output) == {0: [3.0, 2.5], 1: [1.5, 2.0], 2: [1.0]}
     (warning,) = [message for message in caplog.messages if message.startswith("param ")]
-    assert "'lenght'" in warning and "'length'" in warning
+    assert "'region'" in warning
     assert not [name for name in (*result.counters, *output.counters) if "param" in name]

@@ -270,7 +270,7 @@ def test_rows_that_an_earlier_run_has_stored_are_not_appended_twice(tmp_path: Pa
 
     jr.from_items([{"id": 0}]).write_delta(tmp_path / "done", inline=True)
     run()
-    with pytest.raises(jr.JobrunnerError, match="has the key"):
+    with pytest.raises(jr.JobrunnerError, match="other versions of the input files or tables"):
         run()
 
 

@@ -207,9 +207,11 @@ def test_job_id_does_not_depend_on_whether_the_skipped_table_exists(caplog: pyte
 def test_rows_that_an_earlier_run_has_stored_do_not_overwrite_their_table() -> None:
     store = partial(jr.read_delta("in").materialize, output="stored", job_id="monday")
     store()
-    append("in", 3)
     with pytest.raises(jr.SpecError, match="may have changed"):
         store().write_delta("in", mode="overwrite")
+    append("in", 3)
+    with pytest.raises(jr.SpecError, match="other versions"):
+        store()
 
 
 def test_skipped_files_are_not_overwritten() -> None:

@@ -325,6 +325,7 @@ def test_advice_for_a_table_dropped_during_its_commit_ends_the_job(lake: Lake) -
         job.abort()
     Path(str(refusal.value).partition("gone, delete ")[2]).unlink()
     assert job.abort() == "withdrawn"
+    shutil.rmtree(lake.location)
     lake.write(NEW)
     assert lake.rows() == NEW
 
