@@ -104,8 +104,7 @@ def with_ray_data(trial: Trial) -> None:
             data.DataContext.get_current().checkpoint_config = config
 
         if trial.workload == "gzip":
-            options = {"lines": True, "arrow_open_stream_args": {"compression": "gzip"}}
-            rows = data.read_json(str(trial.data / "days"), **options)
+            rows = data.read_json(str(trial.data / "days"))
         elif trial.workload == "grouped":
             rows = data.read_parquet(str(trial.data / "visits.parquet")).groupby("id").aggregate(Sum("visits"))
         else:
