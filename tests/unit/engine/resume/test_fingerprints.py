@@ -19,7 +19,7 @@ import sqlite3
 
 import helper
 import inhouse
-from jobrunner import Job
+from jobrunner import Job, Text
 
 csv.field_size_limit(131072)
 logging.getLogger("flow").setLevel("INFO")
@@ -135,7 +135,7 @@ def changed_by(flow: Project, old: str, new: str) -> set[str]:
         ("reduce=total", "reduce=total, combine=total", "the combine function"),
         ("reduce=total", "reduce=total, partition=max", "the partition function"),
         ("reduce=total", "reduce=total, sort_values=True", "the partitioning"),
-        ("reduce=total", "reduce=total, input_format='csv'", "an option of the input format"),
+        ("reduce=total", "reduce=total, input_format=Text(encoding='latin-1')", "an option of the input format"),
         ("reduce=total", "reduce=total, files=['later.py']", "a shipped file"),
         ("reduce=total", "reduce=total, requirements=['six']", "the requirements"),
     ],
@@ -174,7 +174,7 @@ INDIRECT = """
 from __future__ import annotations
 import dataclasses, hashlib, pickle, string, typing
 import helper
-from jobrunner import Job
+from jobrunner import Job, Text
 {setup}
 
 def parse(line):
@@ -318,7 +318,7 @@ def test_inherited_variables_are_neither_fingerprinted_nor_shipped(
 
 
 METHODS = """
-from jobrunner import Job
+from jobrunner import Job, Text
 
 
 class Count:
