@@ -1,5 +1,4 @@
-# A Ray cluster on Kubernetes that scales from zero, for the KubeRay operator. This file has never been applied; the
-# tests run the same commands on Ray nodes on a single machine.
+# A Ray cluster on Kubernetes that scales from zero, for the KubeRay operator. See docs/reference/ray.md.
 #   docker build -f conf/Dockerfile --target ray -t registry.example/jobrunner-ray:latest .
 #   export RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(openssl rand -hex 32)
 #   kubectl create secret generic jobrunner-ray --from-literal=auth_token=$RAY_AUTH_TOKEN
@@ -22,14 +21,34 @@ spec:
         valueFrom: { secretKeyRef: { name: jobrunner-ray, key: auth_token } }
       # How long nodes survive without the head.
       - { name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "3600" }
+      # How long a deleted pod may finish its tasks and hand over their output. Keep it below the grace periods.
+      - { name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110" }
+    securityContext: &container-security
+      { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
+    volumeMounts: &mounts
+      - { name: scratch, mountPath: /home/jobrunner, subPath: home }
+      - { name: scratch, mountPath: /tmp, subPath: tmp }
+      - { name: scratch, mountPath: /var/tmp, subPath: var }
   headGroupSpec:
     rayStartParams: { num-cpus: "0" } # It runs the drivers and their masters, but no tasks. Keep it off spot nodes.
     template:
       spec:
+        terminationGracePeriodSeconds: 120
+        securityContext: &pod-security { runAsNonRoot: true, runAsUser: 1000, seccompProfile: { type: RuntimeDefault } }
+        volumes: &volumes [{ name: scratch, emptyDir: {} }]
+        initContainers: &init
+          # Every user can write to an emptyDir, so jobrunner refuses to keep its token and code directly in one.
+          - name: private-directories
+            image: registry.example/jobrunner-ray:latest
+            command: [mkdir, -p, -m, "700", /scratch/home, /scratch/tmp, /scratch/var]
+            securityContext: *container-security
+            volumeMounts: [{ name: scratch, mountPath: /scratch }]
         containers:
           - name: ray-head
             image: registry.example/jobrunner-ray:latest
             env: *environment
+            securityContext: *container-security
+            volumeMounts: *mounts
             resources:
               limits: { cpu: "2", memory: 8Gi }
   workerGroupSpecs:
@@ -40,10 +59,16 @@ spec:
       rayStartParams: {}
       template:
         spec:
+          terminationGracePeriodSeconds: 120
+          securityContext: *pod-security
+          volumes: *volumes
+          initContainers: *init
           containers:
             - name: ray-worker
               image: registry.example/jobrunner-ray:latest
               env: *environment
+              securityContext: *container-security
+              volumeMounts: *mounts
               resources:
                 limits: { cpu: "8", memory: 32Gi }
     - groupName: gpu
@@ -53,10 +78,16 @@ spec:
       rayStartParams: {}
       template:
         spec:
+          terminationGracePeriodSeconds: 120
+          securityContext: *pod-security
+          volumes: *volumes
+          initContainers: *init
           containers:
             - name: ray-worker
               image: registry.example/jobrunner-ray:latest
               env: *environment
+              securityContext: *container-security
+              volumeMounts: *mounts
               resources:
                 limits: { cpu: "4", memory: 16Gi, nvidia.com/gpu: 1 }
           tolerations: [{ key: nvidia.com/gpu, operator: Exists, effect: NoSchedule }]

@@ -67,6 +67,7 @@ start_ray() {
 stop_node() {
     trap '' TERM
     jobs -p | xargs -r kill 2> /dev/null || true
+    jobs -p | xargs -r kill -INT 2> /dev/null || true # No worker will come to take over map output.
     wait
     rm -rf "$own" "$root/ray" "$root/actors"
     rmdir "$root" 2> /dev/null || true

@@ -13,6 +13,7 @@ Start reading at `commands/run.py`.
 """
 
 import os
+import signal
 import sys
 
 from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_seed
@@ -29,8 +30,16 @@ _NON_EMBEDDED_FLAGS = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h"
 def main() -> None:
     """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
     is_program = sys.argv[0].endswith(_ENTRY_POINTS)
+    # The kernel drops the signals that process 1 of a container does not handle, but keeps blocked ones over a restart.
+    is_init = os.getpid() == 1
+    if is_init:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     if is_program and _NEED_HASH_SEED.intersection(sys.argv[1:2]):
         restart_with_hash_seed()
+    if is_init:
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
     from contextlib import ExitStack
 
     from jobrunner.cli.output.stdio import escape_unprintable, guard_streams, reopen_closed_streams

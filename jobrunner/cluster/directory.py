@@ -8,6 +8,7 @@ DIR/seeds         on Ray: masters' addresses    DIR/master-N.old-M/  directories
 
 import errno
 import fcntl
+import os
 import random
 import secrets
 import shutil
@@ -508,7 +509,10 @@ def check_writers(path: Path, *, is_new: bool) -> None:
     if not reason:
         return
     is_trusted = not is_new and path.name != DEFAULT_NAME
-    if not is_trusted or path.stat().st_mode & stat.S_IWOTH:
+    mode = path.stat().st_mode
+    # Kubernetes mounts a Secret like this. The sticky bit protects its files from those who have a writable mount.
+    is_sealed = mode & stat.S_ISVTX and os.statvfs(path).f_flag & os.ST_RDONLY
+    if not is_trusted or (mode & stat.S_IWOTH and not is_sealed):
         raise SpecError(f"cannot use {path} as a cluster directory: {reason}; make it private, or choose another")
 
 

@@ -83,7 +83,10 @@ class RequestRefused(JobrunnerError):
 
 
 class NotLeader(RequestRefused):
-    """This master is not the leader and took no action. Field `leader`: the leader's address, or ""."""
+    """This master is not the leader and took no action.
+
+    Field `leader`: the leader's address, or "". Field `leader_ip`, if known: for callers that cannot resolve its name.
+    """
 
 
 class SessionEnded(RequestRefused):

@@ -19,7 +19,6 @@ import fcntl
 import json
 import logging
 import os
-import shutil
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -42,6 +41,7 @@ from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import HASH, AttemptId, DirectoryId, Hash, JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system.directory_watch import check_own_directory
+from jobrunner.support.system.disk_limit import DiskLimit, disk_status
 from jobrunner.support.system.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.worker.logs.pruning import prune_logs
 
@@ -213,12 +213,13 @@ def delete_files(paths: Iterable[str]) -> None:
 
 def lacking_bytes(directory: Directory) -> int:
     """Return how much to delete so that the directory's disk is not running low. Raises OSError."""
-    disk = shutil.disk_usage(directory.path)
-    reserve = min(disk.total // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
-    if disk.free >= reserve:
+    disk = disk_status(directory.path)
+    reserve = min(disk.f_blocks * disk.f_frsize // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
+    shortage = reserve - disk.f_bavail * disk.f_frsize
+    if shortage <= 0:
         return 0
     step = divide_up(reserve, _STEPS_PER_RESERVE)
-    return step * divide_up(reserve - disk.free, step)
+    return step * divide_up(shortage, step)
 
 
 def jobs_with_files(directory: Directory) -> set[JobId]:
@@ -290,6 +291,14 @@ class AgentConfig(msgspec.Struct, frozen=True):
     ignore_interrupt: bool = False  # The parent process handles Ctrl-C and stops this worker.
     # Directories for finished work, instead of worker-N/finished/. The first shares a file system with `directory`.
     finished: tuple[str, ...] = ()
+
+    @property
+    def disk_limit(self) -> DiskLimit:
+        if not self.settings.worker.disk_bytes:
+            return DiskLimit()
+        directories = (self.directory, str(Path(self.cluster_dir, "jobs")))
+        # The slots of a worker on Ray are added later.
+        return DiskLimit(directories, self.settings.worker.disk_bytes, writers=self.slots or os.cpu_count() or 1)
 
 
 # --- janitor ---------------------------------------------------------------------------------------------------------

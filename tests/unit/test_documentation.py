@@ -117,7 +117,7 @@ def own_commands() -> list[Any]:
             words = list(some)
             at = next((at for at, word in enumerate(words) if os.path.basename(word) == "jobrunner"), None)
             # Here "jobrunner" is a user or directory name.
-            if at is not None and words[0] not in ("sudo", "tar"):
+            if at is not None and words[0] not in ("sudo", "tar") and words[:2] != ["kubectl", "create"]:
                 own = words[at + 1 : words.index("--") if "--" in words else None]  # Ignore arguments after --.
                 found[f"{page.name}: {' '.join(own)}"] = own
     return [pytest.param(own, id=name) for name, own in found.items()]

@@ -17,6 +17,7 @@ import msgspec
 from jobrunner.engine.resume.records import JOURNAL
 from jobrunner.engine.resume.stores import DirectoryStore
 from jobrunner.support.settings.structs import ResumeSection
+from jobrunner.support.system.disk_limit import disk_status
 from jobrunner.support.system.files import remove_tree, user_cache
 from jobrunner.support.system.ownership import other_writers
 
@@ -74,7 +75,7 @@ def create_cache() -> str:
 
 def is_disk_nearly_full(path: str) -> bool:
     """Return whether the disk of `path` is low on bytes or inodes. Raises OSError."""
-    disk = os.statvfs(path)
+    disk = disk_status(path)
     proportional_reserve = disk.f_blocks * disk.f_frsize // _RESERVE_DIVISOR
     reserve = min(max(proportional_reserve, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
     lacks_bytes = disk.f_bavail * disk.f_frsize < reserve
@@ -91,7 +92,7 @@ def room_on_filled_disk(error: BaseException, directory: str) -> int | None:
     with contextlib.suppress(OSError, TypeError, StopIteration):
         parent = next(filter(Path.exists, Path(cause.filename).parents))
         if parent.stat().st_dev == os.stat(directory).st_dev:
-            disk = os.statvfs(directory)
+            disk = disk_status(directory)
             has_other_limit = cause.errno == errno.EDQUOT or _lacks_inodes(disk)
             return 0 if has_other_limit else disk.f_bavail * disk.f_frsize
     return None
@@ -123,7 +124,7 @@ def prune(root: str, limits: ResumeSection, *, is_full: bool = False) -> None:
 
 
 def _spared_paths(root: str, newest_first: Iterable[_Usage]) -> Iterator[str]:
-    disk = os.statvfs(root)
+    disk = disk_status(root)
     bytes_left = min(disk.f_blocks * disk.f_frsize // _SPARED_DIVISOR, _SPARED_BYTES_MAX)
     for usage in newest_first:
         if usage.expensive_job:

@@ -27,6 +27,7 @@ from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, SlowFunction, Start
 from jobrunner.support.ids import AttemptId, StageName, Token
+from jobrunner.support.system.disk_limit import DiskLimit
 
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
@@ -169,6 +170,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     split: str = ""  # Path of the attempt's TaskSplit, if the list of input files is stored outside the plan.
     consecutive_failures: dict[str, int] = {}  # From the AttemptFinished of the attempt whose place this one takes.
     temporary: str = ""  # A directory that lasts as long as the slot. Its path is short enough for Unix sockets.
+    disk_limit: DiskLimit = DiskLimit()
 
     @property
     def block_file(self) -> str:

@@ -202,7 +202,7 @@ class RequestDispatcher:
         if not sessions.is_draining(sessions.live[message.session]):
             await self._master.propose(commands.DrainWorkers([message.session], True, STOPPING))
             self._master.wake()
-        return worker_status.stopping(self._master.state, message.session)
+        return worker_status.draining(self._master.state, [message.session])
 
     async def _leave(self, message: worker_protocol.LeaveCluster) -> Ack:
         await self._master.propose(commands.LeaveSession(message.session, "it was shut down"))

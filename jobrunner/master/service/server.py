@@ -4,6 +4,7 @@ On the leader, a tick runs the controller after each change, and every TICK_S to
 """
 
 import asyncio
+import contextlib
 import logging
 import math
 import os
@@ -66,7 +67,7 @@ from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.connection import Connection, Respond
-from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
+from jobrunner.protocol.rpc.dialer import ClusterSession, connect, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
 from jobrunner.protocol.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.protocol.rpc.tls import certificates_of
@@ -121,6 +122,10 @@ TICK_S = 0.05
 # Delays between checks of a worker's process, which may remain visible briefly after its sockets close.
 _PROBE_DELAYS_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_POLL_S = 1.0  # Time between checks of the other masters' feature levels.
+
+# How long a worker may take to find a new leader. Kubernetes caches names for 30 s, and rpc/hosts.py for 10 s more.
+_FIRST_HEARTBEAT_S_MAX = 60.0
+_PROBES_PER_LEASE = 3
 
 # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
 _OVERDUE_MS = 1_000
@@ -418,7 +423,36 @@ class MasterServer:
             self._start_task(send_notifications(self, self._requests, self._controller))
         for session in self.state.sessions.live.values():
             self._start_task(self._expire_if_exited(session))
+            self._start_task(self._await_first_heartbeat(self._controller, session))
         self.wake()
+
+    async def _await_first_heartbeat(self, controller: Controller, session: WorkerSession) -> None:
+        """Renew the lease of a worker that has not found this new leader yet, for as long as the worker answers.
+
+        If this master has a new IP address, the worker's name server may still have the old one.
+        """
+        deadline = self.now() + _FIRST_HEARTBEAT_S_MAX
+        while self.now() < deadline:
+            await asyncio.sleep(controller.leases.ttl_s / _PROBES_PER_LEASE)
+            worker = controller.workers.get(session.id)
+            has_reported = worker is not None and worker.has_sent_heartbeat
+            if has_reported or self._controller is not controller or session.id not in self.state.sessions.live:
+                return
+
+            # A handshake, because the port of a frozen worker accepts connections, and another may have its address.
+            with contextlib.suppress(JobrunnerError):
+                connection = await connect(
+                    session.address,
+                    cluster_id=self._config.cluster_id,
+                    cluster_token=self._config.cluster_token,
+                    role="client",
+                    expects=session.directory,
+                    decode=self._decoder.decode,
+                    settings=self.settings,
+                    timeout_s=controller.leases.ttl_s,
+                )
+                controller.leases.renew(session.id, self.now())
+                await connection.close()
 
     async def _agree_on_level(self, controller: Controller) -> None:
         """Raise the feature level (the version of the log's commands) to LEVEL once every master supports it.
@@ -479,7 +513,8 @@ class MasterServer:
 
     def require_leader(self) -> Controller:
         if self._controller is None:
-            raise NotLeader("this master is not the leader", leader=self._leader_address)
+            leader = self._leader_address
+            raise NotLeader("this master is not the leader", leader=leader, leader_ip=self._links.ip_of(leader))
         return self._controller
 
     def wake(self) -> None:

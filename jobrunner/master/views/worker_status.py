@@ -62,17 +62,6 @@ def draining(state: MasterState, sessions: list[SessionId]) -> DrainStatus:
     return DrainStatus(draining=is_draining, running=running, needed=needed_outputs, drained=is_drained)
 
 
-def stopping(state: MasterState, session: SessionId) -> DrainStatus:
-    """Return the remaining work of a worker that is about to stop.
-
-    If all workers are draining and idle, none will read or copy its output, so it counts as drained.
-    """
-    status = draining(state, [session])
-    if state.sessions.are_all_draining() and not state.assigned.by_token:
-        return replace(status, drained=True)
-    return status
-
-
 def worker_page(
     state: MasterState,
     suspect: Container[SessionId] = (),
@@ -86,10 +75,13 @@ def worker_page(
 
     `suspect` holds the sessions with overdue heartbeats. `avoided` has the reason for each faulty or slow worker.
     """
-    # A lost worker and a live worker may share an id.
+    # A lost worker and a live worker may share an id. On the same host, one has replaced the other, as a pod does.
     by_name: dict[int, list[WorkerSession]] = {}
-    for session in (*state.sessions.live.values(), *state.sessions.lost.values()):
-        if after is None or session.name > after:
+    sessions = [*state.sessions.lost.values(), *state.sessions.live.values()]
+    latest = {(session.name, session.host.hostname): session for session in sessions}
+    for session in sessions:
+        is_listed = session.id in state.sessions.live or latest[session.name, session.host.hostname] is session
+        if is_listed and (after is None or session.name > after):
             by_name.setdefault(session.name, []).append(session)
     losses = state.event_log.losses()
 

@@ -29,9 +29,11 @@ from typing import BinaryIO, NamedTuple
 
 import msgspec
 
+from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.channel import Role
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.dialer import ClusterSession, Decode, Dialer, OnPush, connect, fetch, jittered
+from jobrunner.protocol.rpc.hosts import fallback_ips
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.transfer import BlobId, BlobRequest, download, post
 from jobrunner.support.backoff import Backoff
@@ -175,7 +177,10 @@ class MasterClient:
                 return await self._attempt(connection, message, min(timeout_s, left_s), search)
             except NotLeader as error:
                 search.failure = error
-                search.hint = self._process_hint(connection, str(getattr(error, "leader", "")), epoch)
+                leader = str(getattr(error, "leader", ""))
+                if leader_ip := error.fields.get("leader_ip"):
+                    fallback_ips[split_address(leader)[0]] = leader_ip
+                search.hint = self._process_hint(connection, leader, epoch)
             except (ClusterUnavailable, _AttemptAbandoned) as error:
                 search.failure = error
             await self._pause(search, connection)

@@ -202,6 +202,10 @@ class Connection:
         """A value that changes whenever a frame, or a part of a long one, arrives."""
         return self.frames_received, self._wire.delivered_bytes if self._wire.is_in_frame else 0
 
+    @property
+    def remote_ip(self) -> str:
+        return str((self._wire.transport.get_extra_info("peername") or [""])[0])
+
     def push(self, message: msgspec.Struct | bytes) -> bool:
         """Send a one-way message. Return False if it was dropped because the queue is full or the peer is gone.
 

@@ -22,6 +22,9 @@ _NEXT_ADDRESS_S = 0.25  # Delay before trying the next address, as in RFC 8305.
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
+# What masters have reported, by host name. In another namespace of Kubernetes, the leader's name may not resolve.
+fallback_ips: dict[str, str] = {}
+
 
 class _Lookup:
     """The resolution of one name, in a thread of its own."""
@@ -39,7 +42,10 @@ class _Lookup:
             addresses = [sockets.getnameinfo(entry[4], sockets.NI_NUMERICHOST)[0] for entry in entries]
         except Exception as error:
             self.expires_at = 0.0
-            self.addresses.set_exception(error)
+            if host in fallback_ips:
+                self.addresses.set_result([fallback_ips[host]])
+            else:
+                self.addresses.set_exception(error)
         else:
             self.expires_at = time.monotonic() + _CACHE_S
             self.addresses.set_result(list(dict.fromkeys(addresses)))
@@ -83,7 +89,8 @@ async def open_stream(host: str, port: int, context: SSLContext | None) -> Strea
     if context is not None:
         server_name = host.rstrip(".")
 
-    untried = list(await asyncio.wrap_future(_lookup_of(host).addresses))
+    lookup = _lookup_of(host)
+    untried = list(await asyncio.wrap_future(lookup.addresses))
     attempts: set[asyncio.Task[Stream]] = set()
     try:
         while True:
@@ -97,6 +104,10 @@ async def open_stream(host: str, port: int, context: SSLContext | None) -> Strea
                 is_last = not attempts and not untried
                 if attempt.exception() is None or is_last:
                     return attempt.result()
+    except OSError:
+        # The host may have moved, as a restarted pod does.
+        lookup.expires_at = 0.0
+        raise
     finally:
         for attempt in attempts:
             attempt.cancel()

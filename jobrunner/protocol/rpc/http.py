@@ -1,7 +1,7 @@
 """The HTTP side of a process's port. `server.py` imports it for the first request, because aiohttp is slow to import.
 
 The internal routes require the cluster token, unless `open_to` allows a role. Requests that a web page may have
-triggered (an `Origin` header or a foreign `Host`) are rejected even with the token.
+triggered (an `Origin` header or, without TLS, a foreign `Host`) are rejected even with the token.
 
 All other paths go to the HTTP front end, which does its own authorization (see `cluster/web/access/`). Without
 a front end, they require the cluster token too. With TLS, a caller without a certificate needs a personal token.

@@ -112,6 +112,11 @@ class PeerLinks:
         link = self._links.get(member)
         return link is not None and link.control.connection is not None
 
+    def ip_of(self, address: str) -> str:
+        """Return the IP address at which the master with this address is connected, or ""."""
+        connections = (link.control.connection for link in self._links.values() if link.address == address)
+        return next((connection.remote_ip for connection in connections if connection), "")
+
     async def close(self) -> None:
         """Close all connections. No callbacks run afterwards."""
         links = list(self._links.values())

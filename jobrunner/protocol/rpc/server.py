@@ -175,8 +175,9 @@ class RpcServer:
         grant.check_generation(await self.generation(grant.user))
 
     def is_own_address(self, address: str) -> bool:
+        """Return whether an authenticated caller may use this name. DNS rebinding does not get a web page past TLS."""
         host, _ = split_address(address)
-        return host in self._host_names
+        return bool(self._settings.cluster.tls_ca) or host in self._host_names
 
     def mark_authenticated(self, request: "web.Request") -> None:
         """Mark the request's connection as authenticated so that the listener keeps it open."""

@@ -360,6 +360,12 @@ class WorkerSection(Section):
         default=25_000, ge=0, description="how long a worker may drain after SIGTERM before it stops; 0: no draining"
     )
     stop_timeout_ms: int = Field(default=2_000, ge=10, description="how long a stopping agent waits for its slots")
+    disk_bytes: int = Field(
+        default=0,
+        ge=0,
+        description="limit on a worker's map output, spills, kept work and logs, which it treats as the size of its "
+        "disk; 0: the whole disk",
+    )
 
 
 class SharingSection(Section):

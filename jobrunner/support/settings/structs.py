@@ -117,6 +117,7 @@ class WorkerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     logs_kept: Literal["failed", "all"] = "failed"
     grace_ms: int = 25_000
     stop_timeout_ms: int = 2_000
+    disk_bytes: int = 0
 
 
 class SharingSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

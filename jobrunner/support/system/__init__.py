@@ -2,6 +2,7 @@
 
 portability     every Linux-specific operation, with a portable fallback
 files           atomic replacement of files, and directory helpers
+disk_limit      makes directories look like a smaller disk
 ownership       checks that no other user can change a file that we trust
 directory_watch detects that a daemon's directory was deleted or replaced
 signals         signal handlers for the duration of a `with` block

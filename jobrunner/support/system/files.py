@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from threading import get_ident
 from typing import Any, Protocol, TypeVar
 
+from jobrunner.support.system.disk_limit import claim_space
 from jobrunner.support.system.portability import sync_data
 
 _BUFFER_BYTES = 1 << 18
@@ -58,12 +59,13 @@ def clamp_offset(offset: int, size: int) -> int:
 
 class _NamedFile(io.FileIO):
     def write(self, data: Any) -> int:
+        claim_space(str(self.name), memoryview(data).nbytes)
         with name_in_errors(str(self.name)):
             return super().write(data) or 0
 
 
 def open_with_named_errors(path: str | os.PathLike[str], mode: str = "w") -> io.BufferedWriter:
-    """Open a buffered binary file whose write errors include its path. `mode` is w, x or a."""
+    """Open a buffered binary file that keeps to the disk limit, and whose errors have its path. `mode` is w, x or a."""
     return io.BufferedWriter(_NamedFile(os.fspath(path), mode), _BUFFER_BYTES)
 
 

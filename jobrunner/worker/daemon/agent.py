@@ -27,7 +27,7 @@ from jobrunner.engine.resume.records import stored_name
 from jobrunner.engine.resume.retention import FINISHED
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.shipping.variables import stored_env
-from jobrunner.engine.shuffle.files.blocks import block_file, delete_blocks, scan_blocks
+from jobrunner.engine.shuffle.files.blocks import SUFFIX, block_file, delete_blocks, scan_blocks
 from jobrunner.protocol.client import GetJob, JobState
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.host import this_host
@@ -67,6 +67,7 @@ from jobrunner.support.errors import (
 )
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import AttemptId, JobId, Token
+from jobrunner.support.system.disk_limit import set_disk_limit
 from jobrunner.support.system.event_loop import run_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, AttemptTable
@@ -138,6 +139,8 @@ class Agent:
         )
 
         self._directory = open_directory(config.directory, config.cluster_id)
+        self._disk_limit = config.disk_limit
+        set_disk_limit(self._disk_limit)
         self._blocks = Path(self._directory.below("blocks"))
         self._finished_work_roots = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self)
@@ -287,7 +290,7 @@ class Agent:
         logger.info("draining for up to %g s; a second signal stops this worker at once", grace_s)
         try:
             async with asyncio.timeout(grace_s):
-                await self._session.drain()
+                await self._session.drain(holds_output=lambda: any(self._blocks.glob(f"*/*/*{SUFFIX}")))
         except TimeoutError:
             logger.warning("not drained within worker.grace_ms: other workers will redo what is left")
         self.stop()
@@ -626,6 +629,7 @@ class Agent:
             split=split,
             temporary=self._directory.below("tmp", str(slot)),
             consecutive_failures=passed_on.pop() if passed_on else {},
+            disk_limit=self._disk_limit,
         )
         self._pool.run(slot, run, lambda: self._log(start, plan))
 

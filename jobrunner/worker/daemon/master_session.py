@@ -10,7 +10,6 @@ import contextlib
 import itertools
 import logging
 import os
-import shutil
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -41,6 +40,7 @@ from jobrunner.support.errors import (
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import AttemptId, JobId, SessionId
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.disk_limit import disk_status
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.resources import process_tree_bytes
@@ -280,24 +280,27 @@ class MasterSession:
             response = await self._call(report, worker_protocol.ReportResponse)
             self._owner.perform(self._core.verdicts(reports, response.verdicts))
 
-    async def drain(self) -> None:
+    async def drain(self, holds_output: Callable[[], bool]) -> None:
         """Have the leader drain this worker, and wait until no job needs it. The caller limits the time.
 
-        Give up if the session ends, or if no leader responds for session.ttl_ms.
+        Without output to hand over, give up if the session ends, or if no leader responds for session.ttl_ms.
         """
-        request = worker_protocol.DrainSession(self._core.session)
         backoff = Backoff(first_s=_DRAIN_POLL_S, max_s=self._heartbeat_s)
         for polls in itertools.count():
+            request = worker_protocol.DrainSession(self._core.session)
             try:
                 status = await self._masters.call(request, deadline_s=self._ttl_s)
             except JobrunnerError as error:
                 logger.warning("cannot drain: %s", error)
-                return
-            assert isinstance(status, DrainStatus), status
-            if status.drained:
-                logger.info("drained")
-                self._is_drained = True
-                return
+                # The masters may be restarting too, as in an upgrade.
+                if not holds_output():
+                    return
+            else:
+                assert isinstance(status, DrainStatus), status
+                if status.drained:
+                    logger.info("drained")
+                    self._is_drained = True
+                    return
             await asyncio.sleep(backoff.pause_s(polls))
 
     async def leave(self) -> None:
@@ -386,9 +389,9 @@ def measure_load(directory: str, memory_max_bytes: int) -> WorkerLoad:
     This blocks if the disk is unresponsive, so it must not be called from the agent's event loop.
     """
     try:
-        disk = shutil.disk_usage(directory)
-        free_bytes = disk.free
-        total_bytes = disk.total
+        disk = disk_status(directory)
+        free_bytes = disk.f_bavail * disk.f_frsize
+        total_bytes = disk.f_blocks * disk.f_frsize
     except OSError:
         free_bytes = total_bytes = 0
     load = round(os.getloadavg()[0], 2)

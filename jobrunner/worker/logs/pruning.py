@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 
 from jobrunner.support.ids import JobId
+from jobrunner.support.system.disk_limit import disk_status
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ def _count_for_space(jobs: Path, oldest_first: list[Path]) -> int:
 
     Small logs are thus kept on a disk that is full for other reasons, where deleting them would not help.
     """
-    disk = os.statvfs(jobs)
+    disk = disk_status(jobs)
     free_bytes = disk.f_bavail * disk.f_frsize
     free_inodes = disk.f_favail
     lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_SPACE_DIVISOR, _LOW_SPACE_BYTES)

@@ -57,6 +57,7 @@ from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import ClusterUnavailable, CommitRefused, JobrunnerError, NonRetryableError
 from jobrunner.support.ids import Token
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
+from jobrunner.support.system.disk_limit import set_disk_limit
 from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
@@ -189,6 +190,7 @@ class SlotProcess:
         self._waited_s = 0.0
         consecutive_failures.clear()
         consecutive_failures.update(run.consecutive_failures)
+        set_disk_limit(run.disk_limit)
         started = time.perf_counter()
 
         try:

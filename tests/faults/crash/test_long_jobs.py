@@ -1,6 +1,7 @@
 """A long job needs disk space only for its live data, also after a kill, a drain or a resumption."""
 
 import re
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -19,11 +20,14 @@ ROUNDS, ROWS, DISK_MB = 16, 120, 60
 
 
 @contextmanager
-def cluster_on_small_disks(tmp_path: Path, *, workers: int, disk_mb: int) -> Iterator[LocalCluster]:
+def cluster_on_small_disks(
+    tmp_path: Path, *, workers: int, disk_mb: int, kind: str = "mount"
+) -> Iterator[LocalCluster]:
     (tmp_path / "gate").mkdir()
+    settings = SETTINGS | SHORT_LEASES | {"worker.disk_bytes": disk_mb * 1_000_000 if kind == "setting" else 0}
     with ExitStack() as stack:
-        cluster = stack.enter_context(cluster_for(tmp_path, SETTINGS | SHORT_LEASES, masters=1, workers=0, slots=2))
-        for number in range(workers):
+        cluster = stack.enter_context(cluster_for(tmp_path, settings, masters=1, workers=0, slots=2))
+        for number in range(workers if kind == "mount" else 0):
             stack.enter_context(small_disk(cluster.directory / f"worker-{number}", megabytes=disk_mb))
         cluster.start_missing(workers=workers)
         yield cluster
@@ -104,9 +108,29 @@ def test_disk_that_other_files_keep_low_costs_no_paid_output(tmp_path: Path) -> 
     assert resumed.stages[1].reused == 0
 
 
-def test_job_that_cannot_fit_says_how_much_it_needs(tmp_path: Path) -> None:
+def test_worker_keeps_to_its_disk_limit_also_after_a_restart(tmp_path: Path) -> None:
+    with cluster_on_small_disks(tmp_path, workers=1, disk_mb=DISK_MB, kind="setting") as cluster:
+        handle = submit(cluster, tmp_path, rounds=ROUNDS, rows=ROWS)
+        cluster.wait_for_tasks(handle, 2 * ROUNDS, timeout=300)
+        cluster.kill_worker(0)
+        cluster.start_missing()
+        sizes = []
+
+        def has_ended() -> bool:
+            du = ["du", "-sk", cluster.directory / "worker-0"]
+            sizes.append(int(subprocess.run(du, capture_output=True, check=False).stdout.split()[0]) << 10)
+            return handle.status().finished_at is not None
+
+        wait_until(has_ended, timeout_s=300, what="the end of the job")
+
+    check_shuffled(tmp_path / "out", rounds=ROUNDS, rows=ROWS)
+    assert DISK_MB / 2 < max(sizes) / 1e6 < DISK_MB
+
+
+@pytest.mark.parametrize("kind", ["mount", "setting"])
+def test_job_that_cannot_fit_says_how_much_it_needs(tmp_path: Path, kind: str) -> None:
     rows = 600
-    with cluster_on_small_disks(tmp_path, workers=1, disk_mb=20) as cluster:
+    with cluster_on_small_disks(tmp_path, workers=1, disk_mb=20, kind=kind) as cluster:
         status = submit(cluster, tmp_path, rounds=2, rows=rows).ended(120)
 
     assert status.state == JobState.FAILED and status.error is not None

@@ -71,6 +71,31 @@ def identity(directory: Path) -> str:
     return str(json.loads((directory / "directory.json").read_text())["uuid"])
 
 
+def test_client_that_knows_only_an_alias_of_a_follower_finds_the_leader(deploy: Deploy) -> None:
+    cluster = deploy(masters="abc", workers="")
+    follower = next(cluster[name] for name in "abc" if cluster[name] is not cluster.leader())
+    (cluster.client.disk / "etc/hosts").write_text(f"{follower.address} masters.batch.svc\n")
+    cluster.jobrunner("jobs", "--cluster", "masters.batch.svc:7100")
+
+
+def test_new_leader_waits_for_a_worker_that_answers_but_not_for_a_frozen_one(deploy: Deploy) -> None:
+    cluster = deploy(masters="a", workers="bc")
+    master, late, frozen = (cluster[name] for name in "abc")
+    master.kill("master")
+    frozen.signal("worker", "STOP")
+    master.block("tcp dport 7100", sources=[late])
+    master.start("master")
+
+    def states() -> list[str]:
+        return [worker["state"] for worker in cluster.status()["workers"]]
+
+    wait_until(lambda: states()[1] == "lost", what="the loss of the frozen worker")
+    assert states()[0] != "lost"
+    master.unblock()
+    wait_until(lambda: any(worker["load"] for worker in cluster.status()["workers"]), what="a heartbeat")
+    assert late.log("worker").count(" of epoch ") == 1
+
+
 @pytest.mark.extended
 def test_daemons_wait_for_dns_and_workers_find_their_own_addresses(cluster: Deployment) -> None:
     a, b, c = (cluster[name] for name in "abc")

@@ -1,4 +1,4 @@
-"""conf/Dockerfile, built with buildah and run with runc. A small Debian stands in for its base image."""
+"""conf/Dockerfile, built with buildah and run with runc."""
 
 import json
 import subprocess
@@ -9,27 +9,13 @@ import pytest
 
 from tests.support.clusters.crash_cluster import make_text, read_counts
 from tests.support.docs.documentation import ROOT
-from tests.support.programs.debian import CA_BUNDLE, debian_root
+from tests.support.programs.image import build_image
 from tests.support.programs.privileges import ISOLATED, require_root, run
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
 
 LIMIT_BYTES = 1 << 30
-BUILD = f"""
-debian=$1 checkout=$2
-cd "$3"
-buildah() {{ command buildah --root "$PWD/store" --runroot "$PWD/run" --storage-driver overlay "$@"; }}
-mount -t tmpfs caches /var/lib
-
-base=$(buildah from scratch)
-root=$(buildah mount "$base")
-cp -a "$debian/." "$root"
-rm "$root"/usr/lib/python3*/EXTERNALLY-MANAGED
-ln -s /usr/bin/python3 "$root/usr/local/bin/python"
-buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin --env={{PIP_CERT,SSL_CERT_FILE}}={CA_BUNDLE} "$base"
-buildah commit --quiet --rm "$base" python:3.11-slim-bookworm
-
-buildah build --isolation chroot --pull-never --file "$checkout/conf/Dockerfile" --tag jobrunner "$checkout"
+EXPORT = """
 buildah inspect --type image jobrunner > image.json
 cp -a "$(buildah mount "$(buildah from --pull-never jobrunner)")" rootfs
 """
@@ -51,7 +37,7 @@ jr.from_items([1]).map(hoard).write_json("/data/out")
 def bundle(tmp_path_factory: pytest.TempPathFactory) -> Path:
     require_root("debootstrap", "buildah", "runc")
     directory = tmp_path_factory.mktemp("image")
-    run(*ISOLATED, "bash", "-ec", BUILD, "bash", debian_root(), ROOT, directory)
+    build_image(directory, export=EXPORT)
     return directory
 
 

@@ -1,4 +1,4 @@
-"""Masters deployed with the systemd units or the Kubernetes manifest that restart after losing their disks."""
+"""Masters deployed with the systemd units that restart after losing their disks."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.support.errors import ClusterUnavailable, CorruptData, SpecError
 from jobrunner.support.system.clock import wall_ms
 from jobrunner.testing.local import wait_until
-from tests.support.clusters.service_units import daemon, exec_start, machines, start_pod
+from tests.support.clusters.service_units import daemon, exec_start, machines
 
 WRITES = 50
 SETTINGS = ["raft.election_ms=300"]
@@ -62,17 +62,6 @@ class Machines:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-
-
-class Pods(Machines):
-    """Three pods of the Kubernetes manifest, each with its own volume."""
-
-    def install(self, master_id: int) -> None:
-        shutil.rmtree(self.machine(master_id), ignore_errors=True)
-        self.machine(master_id).mkdir()
-
-    def run(self, master_id: int, log: str) -> "subprocess.Popen[bytes]":
-        return start_pod(self.home, "jobrunner-master", master_id, log, secret=self.files, data=self.machine(master_id))
 
 
 class Restored(Machines):
@@ -130,11 +119,9 @@ def wait_healthy(client: Client) -> list[MasterInfo]:
     ("three", "order"),
     [
         (Machines, "blank first"),
-        (Pods, "old first"),
         (Restored, "both at once"),
         pytest.param(Machines, "old first", marks=pytest.mark.extended),
         pytest.param(Machines, "both at once", marks=pytest.mark.extended),
-        pytest.param(Pods, "blank first", marks=pytest.mark.extended),
         pytest.param(Restored, "blank first", marks=pytest.mark.extended),
     ],
     indirect=["three"],

@@ -204,8 +204,6 @@ def _is_needed(state: MasterState, session: SessionId) -> bool:
     """Return whether a worker has attempts, or the only copy of output that another worker could read."""
     if state.assigned.by_session[session]:
         return True
-    if state.sessions.are_all_draining() and not state.assigned.by_token:
-        return False
     running = [job for job in state.active.values() if job.phase == JobPhase.RUNNING]
     return any(
         job.needed_outputs(name, stage.outputs_at(session))

@@ -1,4 +1,4 @@
-"""Helpers that run the commands of the systemd units and Kubernetes manifests in conf/."""
+"""Helpers that run the commands of the systemd units in conf/."""
 
 import os
 import re
@@ -8,8 +8,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-
-import yaml
 
 from jobrunner.cli.discovery import ClusterOptions, settings_of
 from jobrunner.cluster.directory import create_cluster_dir, free_ports
@@ -49,20 +47,3 @@ def exec_start(unit: str, machine: Path, **names: str) -> list[str]:
     program, *words = shlex.split(text)
     assert program.endswith("/bin/jobrunner")
     return [sys.executable, "-m", "jobrunner", *words]
-
-
-def start_pod(home: Path, name: str, number: int, log: str, *, secret: Path, data: Path) -> "subprocess.Popen[bytes]":
-    """Run the command of a StatefulSet as its pod `number` would, with its volume at `data`."""
-    sets = {one["metadata"]["name"]: one for one in yaml.safe_load_all((CONF / "kubernetes.yaml").read_text())
-            if one["kind"] == "StatefulSet"}  # fmt: skip
-    program = home / "bin" / "jobrunner"
-    if not program.exists():
-        program.parent.mkdir()
-        program.write_text(f'#!/bin/sh\nexec {sys.executable} -m jobrunner "$@"\n')
-        program.chmod(0o755)
-    container = sets[name]["spec"]["template"]["spec"]["containers"][0]
-    script = container["args"][0].replace("/secret", str(secret)).replace("/data", str(data))
-    path = f"{program.parent}:{os.environ['PATH']}"
-    env = {"HOSTNAME": f"{name}-{number}", "POD_IP": "127.0.0.1", "PATH": path}
-    env |= {one["name"]: one["value"] for one in container.get("env", []) if "value" in one}
-    return daemon(home, log, [*container["command"], script], env)

@@ -70,9 +70,13 @@ def is_run(command: str) -> bool:
 class Shell:
     """A single bash process for a whole page, so variables and the working directory persist across commands."""
 
-    def __init__(self) -> None:
+    def __init__(self, *launcher: str) -> None:
         self._bash = subprocess.Popen(
-            ["bash", "--norc"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            [*launcher, "bash", "--norc"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
         )
         self.run(f"set -o pipefail; export PATH={Path(sys.executable).parent}:$PATH")
 
@@ -130,6 +134,8 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
                 with redirect_stdout(StringIO()) as output:
                     run_python(text, f"{page.name}: {text.splitlines()[0]}", names)
                 printed += output.getvalue()
+            elif language == "sh" and "kubectl " in text:
+                continue  # tests/faults/hosts/test_kubernetes.py runs these blocks.
             elif language == "sh":
                 typed = "".join(re.findall(r"^\(Pdb\) (.*\n)", expected, re.MULTILINE)) if following == "text" else ""
                 printed = "".join(shell.run(command, typed) for command in commands(text) if is_run(command))

@@ -24,6 +24,7 @@ from jobrunner.protocol.rpc.server import bind
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.structs import ClusterSection, QueueSection, RaftSection, Settings
 from jobrunner.support.system.portability import process_alive, process_start_time
+from tests.support.programs.privileges import ISOLATED, require_root
 
 
 def make(path: Path, masters: int = 3) -> ClusterDir:
@@ -38,6 +39,19 @@ def test_new_directory_is_private_and_round_trips(tmp_path: Path) -> None:
     assert (tmp_path / "c").stat().st_mode & 0o777 == 0o700
     assert (tmp_path / "c" / TOKEN_FILE).stat().st_mode & 0o777 == 0o600
     assert len({daemon.address for daemon in [*read.file.masters, *read.file.workers]}) == 5
+
+
+@pytest.mark.parametrize(
+    ("mode", "access", "is_usable"), [("1777", "ro", True), ("1777", "rw", False), ("777", "ro", False)]
+)
+def test_mounted_secret_is_used_where_it_lies(tmp_path: Path, mode: str, access: str, is_usable: bool) -> None:
+    require_root()
+    made = make(tmp_path / "c")
+    made.path.chmod(int(mode, 8))
+    script = f'mount --bind -o {access} "$1" "$1"; exec "$0" -m jobrunner jobs --dir "$1" --connect-timeout 0.1'
+    command = [*ISOLATED, "sh", "-ec", script, sys.executable, made.path]
+    errors = subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    assert ("no master of" if is_usable else "every user can write") in errors
 
 
 def test_down_succeeds_for_cluster_that_never_started(tmp_path: Path) -> None:

@@ -7,15 +7,15 @@ import pytest
 
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
 from jobrunner.master.locks.sessions import STOPPING
-from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
+from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers, RegisterSession
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.worker_status import draining, stopping, worker_page
+from jobrunner.master.views.worker_status import draining, worker_page
 from jobrunner.protocol.client import JobState, StageSpec, WorkRetention
 from jobrunner.protocol.cluster import DrainStatus
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import Capacity, EndCause
 from jobrunner.protocol.worker import EarlierAttempt
 from jobrunner.support.ids import SessionId, Token
-from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job, waiting_for
+from tests.support.masters.fake_cluster import HOST, JOB, MAP, FakeCluster, finish_maps, start_job, waiting_for
 from tests.support.masters.stage_graphs import GRAPHS
 from tests.support.masters.step_cluster import STAGES, Chain
 
@@ -112,18 +112,20 @@ def test_operator_drain_outlasts_own_drain() -> None:
     assert [info.reason for info in worker_page(cluster.state)[0]] == ["new kernel", "new kernel"]
 
 
-def test_last_workers_stop_once_no_attempt_can_read_their_output() -> None:
+def test_last_workers_are_not_drained_while_they_have_the_only_output() -> None:
     cluster = FakeCluster()
     first, second = start_job(cluster, maps=4, reduces=2)
     cluster.propose(DrainWorkers([first, second], True, STOPPING))
-    for session, start in cluster.running("map"):
-        if session == first:
-            cluster.finish(session, start)
-    assert stopping(cluster.state, first) == DrainStatus(True, 0, 2, drained=False)
     cluster.finish_all("map")
-    assert stopping(cluster.state, first) == DrainStatus(True, 0, 2, drained=True)
-    cluster.register(2)
-    assert not stopping(cluster.state, first).drained
+    assert draining(cluster.state, [first]) == DrainStatus(True, 0, 2, drained=False)
+
+
+def test_lost_worker_is_not_listed_once_its_host_has_replaced_it() -> None:
+    cluster = FakeCluster()
+    for name in (0, 1):
+        cluster.propose(EndSession(cluster.register(name), "it was shut down"))
+    cluster.propose(RegisterSession("new disk", "q", 1, "w1", 1, HOST, 2, Capacity()))
+    assert [(info.id, info.state) for info in worker_page(cluster.state)[0]] == [(0, "lost"), (1, "live")]
 
 
 def test_drain_is_snapshotted_hashed_and_dropped_with_worker() -> None:

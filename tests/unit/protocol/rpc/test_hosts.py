@@ -96,3 +96,14 @@ def test_silent_address_does_not_hide_the_next(names: NameServer, monkeypatch: p
             await abandoned.wait()
 
     run(main, loop=loop)
+
+
+def test_address_is_looked_up_again_after_a_failed_connection(names: NameServer) -> None:
+    async def main() -> None:
+        async with serving(Recorder()) as server:
+            names.addresses = ["::1"]
+            assert isinstance(await outcome(dial(by_name(server.address))), ClusterUnavailable)
+            names.addresses = ["127.0.0.1"]
+            await (await dial(by_name(server.address))).close()
+
+    run(main)

@@ -53,6 +53,9 @@ def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> No
             )
             async with session.client.get(session.url(server.address, "/none")) as response:
                 assert response.status == 404
+            for headers, status in (({"Host": "any.example"}, 404), ({"Origin": "https://any.example"}, 403)):
+                async with session.client.get(session.url(server.address, "/none"), headers=headers) as response:
+                    assert response.status == status
             await session.close()
             await link.close()
             await (await dial(server.address.replace("127.0.0.1", "localhost"), settings=settings)).close()
