@@ -12,6 +12,7 @@ options of a run, and `host` describes this machine. `discovery` connects to the
 announcements. `rpc/` has the connections, and knows nothing of the messages. `balancing` chooses the input of each
 reduce task, `advice` explains a slow job, and `operations` groups the status of stages by dataset operation.
 `default_options` holds the options that `configure` has set, and `stage_graph` checks and indexes a job's stages.
+`rerun` builds the command that runs a failed job again.
 
 May use: `data` and `support`. Only `discovery`, `host` and `rpc/` touch the network.
 Start reading at `client.py` and `worker.py`.

@@ -38,6 +38,9 @@ _SECRET_KEY_NAME = re.compile(r"(api|access|account|shared|encryption|signing|ma
 # `token_file` is the location of a secret, not a secret.
 _HARMLESS_SUFFIXES = frozenset({"file", "path", "dir"})
 
+# The words of a name that refers to a column. Other keys, such as `stripe_key`, may be secrets of any form.
+_COLUMN_KEY = re.compile(r"(group|sort|order|join|merge|partition|shard|dedup|unique|foreign)(ing)?( by)? keys?")
+
 _SECRET_FORMS = re.compile(
     r"-----BEGIN |\beyJ[\w-]{8,}\.|\b(AKIA|ASIA)[A-Z0-9]{12,}|\b(gh[a-z]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|hf_|"
     r"npm_|pypi-|dop_v1_|sq0|rk_live_|pk_live_|sk_live_)\w{8,}|\b(bearer|basic)\s+\S{8,}",
@@ -281,7 +284,7 @@ def _mask_option(option: str, value: str) -> str:
 
 def _is_secret_name(name: str) -> bool:
     words = [word.lower() for word in _WORD.findall(name)]
-    if words and words[-1] in _HARMLESS_SUFFIXES:
+    if (words and words[-1] in _HARMLESS_SUFFIXES) or _COLUMN_KEY.fullmatch(" ".join(words)):
         return False
     return bool(_SECRET_PARTS.search(name)) or not _SECRET_WORDS.isdisjoint(words)
 

@@ -309,6 +309,6 @@ def _explain_failure(error: JobrunnerError, outcome: Outcome) -> None:
         error.add_note(f"it read {status.error.input}")
     add_failure_notes(error, status, outcome.cluster_options)
     if outcome.is_resumable:
-        add_resume_note(error, status.command)
+        add_resume_note(error, status.command, status.sources)
     if outcome.kept_directory:
         error.add_note(f"the logs of masters and workers are kept in {outcome.kept_directory}")

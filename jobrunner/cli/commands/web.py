@@ -2,12 +2,15 @@
 
 import asyncio
 import getpass
+import html
 import json
 import os
 import re
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal, cast
 from urllib.parse import urlencode
 
@@ -26,6 +29,7 @@ from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.event_loop import run_loop
+from jobrunner.support.system.files import user_cache
 
 if TYPE_CHECKING:
     from jobrunner.cluster.web.access.login import TicketBody
@@ -145,7 +149,7 @@ async def _serve(
     from jobrunner.cluster.web.access.authorization import Caller
     from jobrunner.cluster.web.servers.local_server import ClientBackend, serve_ui
 
-    source = ClientBackend(located.addresses, located.token, located.cluster_id, settings)
+    source = ClientBackend(located.addresses, located.token, located.cluster_id, settings, located.directory)
     try:
         caller = Caller(AccessRole[body.role.upper()], body.user)
         server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=body.seconds)
@@ -167,15 +171,27 @@ def _has_browser() -> bool:
 def _show_url(url: str, address: str, *, opens: bool) -> None:
     print(url, flush=True)
     if opens:
-        import webbrowser
-
-        webbrowser.open(url)
+        _open_in_browser(url)
     elif connection := os.environ.get("SSH_CONNECTION", "").split():
         # The fields are: client address, client port, server address, server port.
         server = connection[2]
         _, _, port = address.rpartition(":")
         tunnel = f"ssh -N -L {port}:{address} {getpass.getuser()}@{server}"
         print(f"to open it from your own machine, first run this there: {tunnel}", file=sys.stderr)
+
+
+def _open_in_browser(url: str) -> None:
+    """Open a private file that redirects to `url`. All local users could read the ticket in a browser's arguments."""
+    import webbrowser
+
+    from jobrunner.cluster.directory import write_private
+
+    page = Path(user_cache(), "jobrunner", "sign-in.html").absolute()
+    with suppress(OSError):
+        page.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_private(page, f'<meta http-equiv="refresh" content="0;url={html.escape(url)}">'.encode())
+        webbrowser.open(page.as_uri())
+    print("if no browser shows the web UI, open this link yourself", file=sys.stderr)
 
 
 @token.command("create")

@@ -120,7 +120,7 @@ def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_statu
         return _outcome(cluster, built, status)
     except KeyboardInterrupt as interrupt:
         if _is_resumable(cluster, built) and not hasattr(interrupt, _IS_COMMITTED):
-            add_resume_note(interrupt, built.submit.command)
+            add_resume_note(interrupt, built.submit.command, built.submit.sources)
         raise
     except (JobrunnerError, CancelledError) as error:
         if cluster.is_deleted:

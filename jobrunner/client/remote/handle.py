@@ -4,9 +4,8 @@ import asyncio
 import contextlib
 import logging
 import math
-import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -35,8 +34,8 @@ from jobrunner.protocol.client import (
     WaitJob,
 )
 from jobrunner.protocol.operations import by_operation
+from jobrunner.protocol.rerun import rerun_of
 from jobrunner.protocol.run_report import RunReport, describe_no_op_run
-from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, trial_warning_of
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
@@ -452,27 +451,13 @@ def job_warnings(status: JobStatus) -> Iterator[str]:
                 )
 
 
-def add_resume_note(error: BaseException, command: str = "") -> None:
-    """Add a note to `error` on how to resume the job. `command` is the submitting command, as `status` shows it."""
-    # These commands have no --resume.
-    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):
-        error.add_note(_resume_note(command))
-
-
-def _resume_note(command: str) -> str:
-    if not command.startswith("jobrunner "):
-        return "to reuse its finished tasks, run it again with resume=True"
-
-    # A truncated or masked command cannot be pasted.
-    if command.endswith("...") or HIDDEN in command:
-        return "to reuse its finished tasks, run it again with --resume"
-    words = shlex.split(command)
-    if "--" in words:
-        end = words.index("--")
-    else:
-        end = len(words)
-    options = [word for word in words[:end] if word != "--resume"]
-    return f"to resume it: {shlex.join([*options, '--resume', *words[end:]])}"
+def add_resume_note(error: BaseException, command: str = "", sources: Sequence[str] = ()) -> None:
+    """Add a note to `error` on how to resume the job. `command` and `sources` are as `status` shows them."""
+    rerun = rerun_of(command, sources)
+    if rerun.resume_option and rerun.command:
+        error.add_note(f"to resume it: {rerun.command}")
+    elif rerun.resume_option:
+        error.add_note(f"to reuse its finished tasks, run it again with {rerun.resume_option}")
 
 
 def reuse_report(status: JobStatus) -> Iterator[str]:

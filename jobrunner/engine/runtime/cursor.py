@@ -10,6 +10,7 @@ from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import SplitInfo, UnknownSplit, task
+from jobrunner.support.error_text import shorten
 from jobrunner.support.ids import RecordPosition
 
 if TYPE_CHECKING:
@@ -157,10 +158,10 @@ class RecordCursor:
 def shown_record_of(record: object) -> str:
     try:
         if isinstance(record, str):
-            text = record[:RECORD_CHARS_MAX]
+            text = record[: RECORD_CHARS_MAX + 1]
         else:
             text = repr(record)
     except Exception:
         # __repr__ may be user code.
         return ""
-    return escape_surrogates(text[:RECORD_CHARS_MAX])
+    return escape_surrogates(shorten(text, RECORD_CHARS_MAX))

@@ -639,9 +639,10 @@ class MasterServer:
         # A login cookie issued for the cluster token has no user and cannot be revoked.
         is_personal = bool(user)
         if is_personal and self.is_stale():
+            # It may have missed a revocation.
             raise ClusterUnavailable(
-                "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
-                "personal token: ask another master, or use the cluster token"
+                "this master has no leader: a majority is down, or it is cut off or still starting; for local masters, "
+                "run `jobrunner cluster up`; until then, only the cluster token works here"
             )
         keys = self.state.service.keys
         entries = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items

@@ -38,6 +38,7 @@ from jobrunner.protocol.tally import JobNotes
 from jobrunner.protocol.values import SHOWN_MAX, EndCause
 from jobrunner.protocol.worker import SlowFunction
 from jobrunner.support.encoding import big_integers
+from jobrunner.support.error_text import shorten
 from jobrunner.support.ids import SessionId
 from jobrunner.support.system.clock import rfc3339
 
@@ -187,7 +188,8 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     if status.params:
         status = replace(status, params={OMITTED: str(len(status.params))})
     warnings = tuple(text[:_TEXT_MAX] for text in status.warnings[:_MATCHES_MAX])
-    status = replace(status, command=status.command[:_TEXT_MAX], sources=(), skew=None, advice=(), warnings=warnings)
+    command = shorten(status.command, _TEXT_MAX)
+    status = replace(status, command=command, sources=(), skew=None, advice=(), warnings=warnings)
     if len(big_integers.encode(status)) <= bytes_max:
         return status
     stages = [replace(stage, reruns={}, functions=()) for stage in status.stages]

@@ -93,6 +93,10 @@ class Visitor:
         context.on("request", self._see)
         answer = context.request.post(self.url + "login", data={"token": token})
         assert answer.ok, answer.text()
+        self.secret = answer.json()["secret"]
+        context.add_init_script(
+            f"if (location.host === '{address}') localStorage.setItem('jobrunner-session /', '{self.secret}')"
+        )
 
     def _hear(self, message: object) -> None:
         text = message.text  # type: ignore[attr-defined]

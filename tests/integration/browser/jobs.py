@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from jobrunner import Count, Job, Sum, param
+from jobrunner import Count, Job, NonRetryableError, Sum, param, task
 
 EVIL = "<script>alert(1)</script>"
 
@@ -17,7 +17,7 @@ def numbers(line: str) -> Iterator[tuple[str, int]]:
 
 def slowly(line: str) -> Iterator[tuple[str, int]]:
     """Emit words once the file named by the `gate` parameter exists."""
-    print(f"waiting with {line}", flush=True)
+    print(f"waiting with {line} in attempt {task().attempt}", flush=True)
     while not os.path.exists(param("gate")):
         time.sleep(0.05)
     yield line, 1
@@ -34,6 +34,13 @@ def evil(line: str) -> Iterator[str]:
     yield EVIL
     if line == "bad":
         raise ValueError(EVIL)
+
+
+def noisy(line: str) -> Iterator[str]:
+    """Log an error and 400 kB after it, then fail with a long message."""
+    print("ERROR: the first line")
+    print("é, a line of no interest\n" * 16_000)
+    raise NonRetryableError(line * 5)
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -56,6 +63,7 @@ def nothing(line: str) -> Iterator[tuple[str, int]]:
 
 FAILS = Job(map=numbers, reduce=Sum())
 WAITS = Job(map=slowly, reduce=Sum())
+NOISY = Job(map=noisy)
 STUCK = Job(map=stuck, reduce=Sum())
 WORDS = Job(map=words, reduce=Sum())
 LOOKS_LIKE_MARKUP = Job(map=evil, reduce=Count(), name=EVIL)

@@ -81,7 +81,7 @@ def main() -> None:
         home = Path(directory)
         (home / "fonts.conf").write_text(FONTS)
         os.environ["FONTCONFIG_FILE"] = str(home / "fonts.conf")
-        with LocalCluster(masters=3, workers=3, directory=home / ".jobrunner", settings=SETTINGS) as cluster:
+        with LocalCluster(masters=3, workers=3, directory=home / ".jobrunner", settings=SETTINGS):
             shop = Shop(home)
 
             for day in range(17, 20):
@@ -90,11 +90,12 @@ def main() -> None:
             failed = shop.run("submit", "shop.py:revenue", "orders/", "--output", "2026-12-20/revenue")
             shop.run("wait", failed)
 
-            url = f"http://{cluster.masters[0].address}/"
             with sync_playwright() as playwright:
                 browser = playwright.chromium.launch(executable_path=CHROMIUM)
                 page = browser.new_page()
-                page.request.post(f"{url}login", data={"token": (home / ".jobrunner/token").read_text().strip()})
+                page.goto(shop.run("ui", "--no-browser"))
+                expect(page.locator(".health")).to_contain_text("leader")
+                url = page.url
                 save(page, f"{url}?job={failed}", "failed", height=500)
                 save(page, f"{url}?job={slow}", "job", height=830, dark=True)
                 shop.run("submit", "shop.py:sessions", "clicks/", "--output", "2026-12-20/sessions")

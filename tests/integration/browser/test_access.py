@@ -1,20 +1,16 @@
-"""Web UI access: viewers, proxies, multiple tabs and accessibility."""
+"""Web UI access: viewers, multiple tabs and accessibility."""
 
-import re
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
-from aiohttp import ClientSession, ClientTimeout, web
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import Visit
 from tests.integration.browser.jobs import EMPTY, FAILS, WAITS, WORDS, write_input
-from tests.support.fakes.loop_thread import LoopThread
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +75,9 @@ def test_viewer_sees_no_buttons_and_cannot_kill(cluster: LocalCluster, tmp_path:
     page = viewer.open(f"?job={handle.id}")
     expect(page.locator(".now")).to_contain_text("running")
     expect(page.get_by_role("button", name="Kill")).to_have_count(0)
-    answer = viewer.context.request.post(f"{viewer.url}api/v1/jobs/{handle.id}/kill", data={"reason": ""})
+    answer = viewer.context.request.post(
+        f"{viewer.url}api/v1/jobs/{handle.id}/kill", data={"reason": ""}, headers={"jobrunner-session": viewer.secret}
+    )
     assert answer.status == 403
 
     page = operator.open(f"?job={handle.id}")
@@ -89,43 +87,3 @@ def test_viewer_sees_no_buttons_and_cannot_kill(cluster: LocalCluster, tmp_path:
     expect(page.locator(".now")).to_contain_text("killed")
     expect(page.get_by_text("wrong input").first).to_be_visible()
     gate.touch()
-
-
-@pytest.mark.extended
-def test_web_ui_works_behind_proxy_path_prefix(cluster: LocalCluster, jobs: dict[str, str], visit: Visit) -> None:
-    visitor = visit()
-
-    async def forward(request: web.Request) -> web.StreamResponse:
-        path = request.match_info["path"]
-        headers = {
-            name: value for name, value in request.headers.items() if name not in ("Connection", "Accept-Encoding")
-        }
-        async with ClientSession(timeout=ClientTimeout(total=None), auto_decompress=False) as session:
-            url = f"{visitor.url}{path}?{request.query_string}"
-            async with session.request(request.method, url, headers=headers, data=await request.read()) as answer:
-                own = {
-                    name: value for name, value in answer.headers.items() if name not in ("Transfer-Encoding", "Date")
-                }
-                response = web.StreamResponse(status=answer.status, headers=own)
-                await response.prepare(request)
-                async for data in answer.content.iter_any():
-                    await response.write(data)
-                return response
-
-    async def start() -> tuple[web.AppRunner, int]:
-        app = web.Application()
-        app.router.add_route("*", "/a/b/{path:.*}", forward)
-        runner = web.AppRunner(app, shutdown_timeout=0.1)
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        return runner, runner.addresses[0][1]
-
-    with closing(LoopThread("proxy")) as loop:
-        runner, port = loop.run(start())
-        page = visitor.context.new_page()
-        page.goto(f"http://127.0.0.1:{port}/a/b/")
-        page.locator("tr", has_text="proxied").get_by_role("link").click()
-        expect(page.get_by_role("region", name="ValueError")).to_be_visible()
-        expect(page).to_have_url(re.compile(r"/a/b/\?job=j-"))
-        page.close()
-        loop.run(runner.cleanup())

@@ -1,25 +1,33 @@
 """Sign-in and cross-origin protection, tested with a real browser."""
 
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import Browser, BrowserContext, Page, Response, expect
+from aiohttp import ClientSession, web
+from playwright.sync_api import Browser, BrowserContext, Page, expect
 
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
+from jobrunner.protocol.rpc.address import split_address
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import OTHER_NAME, WAIT_MS, aside
+from tests.support.clusters.proxies import Proxy
+from tests.support.fakes.loop_thread import LoopThread
 
 JOBRUNNER = [sys.executable, "-m", "jobrunner"]
-STATUS = "path => fetch(path, {credentials: 'include'}).then(answer => answer.status, () => 'hidden')"
+STATUS = """path => fetch(path, {headers: {"jobrunner-session": localStorage.getItem("jobrunner-session /")}})
+    .then(answer => answer.status)"""
+FOREIGN_STATUS = "path => fetch(path, {credentials: 'include'}).then(answer => answer.status, () => 'hidden')"
 
 
 @pytest.fixture(autouse=True)
@@ -35,18 +43,24 @@ def address_of_ui(directory: Path, *options: str) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
 
 
-def is_login(answer: Response) -> bool:
-    return answer.request.method == "POST" and answer.url.endswith("/login")
-
-
 def sign_in(browser: Browser, url: str, **options: Any) -> Page:
     """Open the URL printed by `jobrunner ui` and wait for the sign-in to finish."""
     page = browser.new_context(**options).new_page()
     page.set_default_timeout(WAIT_MS)
-    with page.expect_response(is_login):
-        page.goto(url)
+    page.goto(url)
+    expect_signed_in(page)
     assert "#" not in page.url
     return page
+
+
+def expect_signed_in(page: Page) -> None:
+    expect(page.locator(".health")).to_contain_text("leader: master")
+
+
+def enter_token(page: Page, token: str) -> None:
+    page.get_by_label("Token").fill(token)
+    page.get_by_role("button", name="Sign in").click()
+    expect_signed_in(page)
 
 
 class OtherSite(BaseHTTPRequestHandler):
@@ -81,23 +95,84 @@ def other_site(page: str = "") -> Iterator[tuple[int, list[str]]]:
             thread.join()
 
 
-def test_ui_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster: LocalCluster) -> None:
-    """The link is useless to anyone who later finds it in a shell history or process list."""
-    url = address_of_ui(cluster.directory)
-    page = sign_in(browser, url)
-    for master in cluster.masters:
-        page.goto(f"http://{master.address}/")
-        assert page.evaluate(STATUS, "api/v1/jobs") == 200
-    late = sign_in(browser, url)
-    assert late.evaluate(STATUS, "api/v1/jobs") == 401
-    expect(late.get_by_role("heading", name="Sign in")).to_be_visible()
+def test_link_works_once_and_a_fresh_one_replaces_it(
+    browser: Browser, cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The browser's command line, which all local users can read, has no ticket."""
+    monkeypatch.setenv("BROWSER", "echo %s")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    url, argument = address_of_ui(cluster.directory, "--browser").splitlines()
+    assert url.partition("#t=")[2] not in argument
+    assert Path(argument.removeprefix("file://")).stat().st_mode & 0o077 == 0
+    sign_in(browser, argument)
+
+    late = browser.new_page()
+    late.goto(url)
+    expect(late.get_by_role("alert")).to_contain_text("already used")
+    late.goto(address_of_ui(cluster.directory))
+    expect_signed_in(late)
+
+
+@contextmanager
+def forwarded_port(address: str) -> Iterator[str]:
+    """Relay connections as `ssh -L` and `kubectl port-forward` do, and yield the URL of the other port."""
+    with closing(Proxy([address])) as relay:
+        yield f"http://localhost:{split_address(relay.routes[address])[1]}/"
+
+
+@contextmanager
+def reverse_proxy(address: str, certificates: Path) -> Iterator[str]:
+    """Terminate TLS, strip a path prefix and replace the Host header. Yield the public URL."""
+
+    async def forward(request: web.Request) -> web.StreamResponse:
+        url = f"http://{address}{request.path_qs.removeprefix('/a/b')}"
+        headers = {**request.headers, "Host": address}
+        async with (
+            ClientSession(auto_decompress=False) as session,
+            session.request(request.method, url, headers=headers, data=await request.read()) as answer,
+        ):
+            response = web.StreamResponse(status=answer.status, headers=answer.headers)
+            response.headers.popall("Transfer-Encoding", None)
+            with suppress(ConnectionError):
+                await response.prepare(request)
+                async for data in answer.content.iter_any():
+                    await response.write(data)
+            return response
+
+    made = make_certificates(certificates)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(made.cert, made.key)
+    app = web.Application()
+    app.router.add_route("*", "/a/b/{path:.*}", forward)
+    runner = web.AppRunner(app, shutdown_timeout=0.1)
+    with closing(LoopThread("proxy")) as loop:
+        loop.run(runner.setup())
+        loop.run(web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context).start())
+        try:
+            yield f"https://127.0.0.1:{runner.addresses[0][1]}/a/b/"
+        finally:
+            loop.run(runner.cleanup())
+
+
+@pytest.mark.parametrize("way", ["proxy", "forwarded port"])
+def test_link_signs_in_at_another_address(browser: Browser, cluster: LocalCluster, tmp_path: Path, way: str) -> None:
+    link = urlsplit(address_of_ui(cluster.directory))
+    with reverse_proxy(link.netloc, tmp_path) if way == "proxy" else forwarded_port(link.netloc) as url:
+        page = sign_in(browser, f"{url}#{link.fragment}", ignore_https_errors=True)
+        with page.expect_response("**/api/v1/events") as events:
+            page.reload()
+        assert events.value.ok
+        page.get_by_role("link", name="Cluster").click()
+        expect(page.get_by_role("heading", name="Workers")).to_be_visible()
+        assert page.url == f"{url}?view=cluster"
+        page.close()
 
 
 @pytest.mark.extended
 def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: LocalCluster) -> None:
     """Cross-site navigation omits the cookie, but the page itself needs none and its own requests include it."""
     page = sign_in(browser, address_of_ui(cluster.directory))
-    with other_site(f'<a href="http://{cluster.masters[1].address}/?view=cluster">look</a>') as (port, _):
+    with other_site(f'<a href="{page.url}?view=cluster">look</a>') as (port, _):
         page.goto(f"http://localhost:{port}/")
         page.get_by_text("look").click()
         page.wait_for_url("**/?view=cluster")
@@ -117,7 +192,7 @@ def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: Loca
 
     with other_site(form) as (port, cookies):
         page.goto(f"http://{host}:{port}/")
-        assert page.evaluate(STATUS, jobs) == "hidden"
+        assert page.evaluate(FOREIGN_STATUS, jobs) == "hidden"
         page.evaluate("path => fetch(path, {method: 'POST', mode: 'no-cors', credentials: 'include', body: '{}'})"
                       ".catch(() => 0)", drain)  # fmt: skip
         assert page.evaluate("path => fetch(path, {method: 'POST', headers: {'Content-Type': 'application/json'}})"
@@ -128,8 +203,9 @@ def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: Loca
     assert {status for url, status in answers if url == drain} == {403}
     with ThreadPoolExecutor(1) as thread:
         assert not any(one.state == "draining" for one in thread.submit(cluster.status).result().workers)
-    # As noted in docs/reference/security.md, browsers send a host's cookies to all of its ports.
+    # Browsers send a host's cookies to all of its ports, so the cookie alone must be useless.
     assert any("jobrunner-" in cookie for cookie in cookies) == (host == "127.0.0.1")
+    assert browser.new_context().request.get(jobs, headers={"Cookie": cookies[0]}).status == 401
 
 
 def test_dns_rebinding_is_rejected(browser: Browser, cluster: LocalCluster) -> None:
@@ -148,10 +224,8 @@ def test_revoking_token_signs_out_browsers(browser: Browser, cluster: LocalClust
     page = browser.new_page()
     page.goto(f"http://{cluster.masters[0].address}/")
     for _ in range(2):
-        status = "token => fetch('login', {method: 'POST', headers: {'Content-Type': 'application/json'}, "
-        status += "body: JSON.stringify({token})}).then(answer => answer.status)"
         # Tokens created after a revocation are valid.
-        assert page.evaluate(status, command("create", "ann")) == 200
+        enter_token(page, command("create", "ann"))
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
         command("revoke", "ann")
         # Wait for this master to apply the revocation.
@@ -180,12 +254,15 @@ def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, c
         assert serving.stdout is not None
         page = sign_in(browser, serving.stdout.readline().strip())
         assert page.evaluate(STATUS, "api/v1/cluster") == 200
-        assert page.evaluate("fetch('login').then(answer => answer.json())")["role"] == "view"
+        with page.expect_response("**/login") as identity:
+            page.reload()
+        assert identity.value.json()["role"] == "view"
         serving.terminate()
 
 
-@pytest.mark.extended
-def test_shared_address_responds_while_any_master_is_alive(browser: Browser, closed_cluster: LocalCluster) -> None:
+def test_shared_address_with_tls_responds_while_any_master_is_alive(
+    browser: Browser, closed_cluster: LocalCluster
+) -> None:
     """Users have a single bookmark and do not know which process serves it."""
     address = closed_cluster._cluster.settings().web.listen
     context: BrowserContext = browser.new_context(ignore_https_errors=True)
@@ -193,10 +270,7 @@ def test_shared_address_responds_while_any_master_is_alive(browser: Browser, clo
     page.set_default_timeout(WAIT_MS)
 
     page.goto(f"https://{address}/")
-    page.get_by_label("Token").fill(Path(closed_cluster.directory, "token").read_text().strip())
-    with page.expect_response(is_login) as answer:
-        page.get_by_role("button", name="Sign in").click()
-    assert answer.value.ok
+    enter_token(page, Path(closed_cluster.directory, "token").read_text().strip())
 
     (cookie,) = context.cookies()
     assert cookie["name"].startswith("__Host-jobrunner-")

@@ -101,19 +101,6 @@ def test_page_of_stuck_job_leads_to_the_slow_attempt(cluster: LocalCluster, tmp_
 
 
 @pytest.mark.extended
-def test_run_again_resumes_as_the_command_line_advises(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
-    (tmp_path / "job.py").write_text("import jobrunner as jr\njob = jr.Job(map=lambda line: [int(line)])\n")
-    write_input(tmp_path, RECORD, name="it's -- in")
-    argv = [sys.executable, "-m", "jobrunner", "run", "job.py", "--output", "out", "--dir", cluster.directory]
-    argv += ["--", "it's -- in"]
-    printed = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False).stderr
-    (advised,) = re.findall(r"to resume it: (.*)", printed)
-    job = re.findall(r"jobrunner replay (j-[^/]+)", printed)[0]
-    page = visit().open(f"?job={job}")
-    expect(page.locator(".facts div", has_text="Run again").locator("code")).to_have_text(advised)
-
-
-@pytest.mark.extended
 def test_job_page_shows_store_traffic(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     (tmp_path / "a.txt").write_text("tea")
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:

@@ -1,6 +1,8 @@
 """The web UI during the loss of a worker, the master serving the page, or the leader."""
 
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,7 +37,7 @@ def test_failed_attempt_log_outlives_its_worker(cluster: LocalCluster, tmp_path:
         cluster.kill_worker(number)
     page.reload()
     expect(page.locator("log-text pre")).to_contain_text("Traceback")
-    expect(page.get_by_text("the worker is gone")).to_be_visible()
+    expect(page.locator("log-text pre")).to_contain_text("read BAD")
 
 
 def test_page_survives_leader_change(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
@@ -55,9 +57,9 @@ def test_page_survives_leader_change(cluster: LocalCluster, tmp_path: Path, visi
     expect(page.locator(".health")).not_to_contain_text(f"leader: master {leader}")
 
 
-@pytest.mark.extended
-def test_page_can_reopen_on_another_master_after_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
-    """The URL holds the page's state, and the cookie is valid for all masters on a host."""
+@pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.extended)])
+def test_page_moves_to_another_master(cluster: LocalCluster, tmp_path: Path, visit: Visit, fault: str) -> None:
+    """The URL holds the page's state, and the page takes its session along."""
     handle = cluster.client.submit(
         WAITS, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1,
         params={"gate": str(tmp_path / "gate")}, name="served",
@@ -66,8 +68,66 @@ def test_page_can_reopen_on_another_master_after_kill(cluster: LocalCluster, tmp
     page = visitor.open(f"?job={handle.id}&tz=utc")
     expect(page.locator(".now")).to_contain_text("running")
     expect(page.locator(".health")).to_contain_text("leader: master")
-    cluster.kill_master(1)
-    expect(page).not_to_have_url(re.compile(re.escape(visitor.url)))
-    assert page.url.endswith(f"/?job={handle.id}&tz=utc")
-    (tmp_path / "gate").touch()
+    paused = cluster.pause(cluster.masters[1])
+    if fault == "kill":
+        cluster.kill_master(1)
+    try:
+        expect(page).not_to_have_url(re.compile(re.escape(visitor.url)))
+    finally:
+        cluster.resume(paused)
+        (tmp_path / "gate").touch()
     expect(page.locator(".now")).to_contain_text("committed")
+    assert page.url.endswith(f"/?job={handle.id}&tz=utc")
+
+
+def test_page_of_task_follows_its_new_attempt(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    """Each attempt shows its own log, also the one whose worker is gone."""
+    gate = tmp_path / "gate"
+    handle = cluster.client.submit(
+        WAITS, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1, params={"gate": str(gate)}
+    )
+    page = visit(tolerated=LOSSES).open(f"?job={handle.id}&attempt=map/0")
+    log = page.locator("log-text pre")
+    expect(log).to_contain_text("waiting with a in attempt 0")
+    (first,) = [info for info in handle.attempts() if info.kind == "map"]
+    cluster.kill_worker(first.worker_id)
+    aside(cluster.start_missing)  # Otherwise the masters would wait for the end of its lease.
+    expect(log).to_contain_text("in attempt 1")
+    expect(log).not_to_contain_text("in attempt 0")
+    gate.touch()
+    handle.ended(60, cleanup=True)
+
+    cluster.kill_worker(first.worker_id)
+    page.get_by_role("link", name="map/0/0").click()
+    expect(page.locator(".now")).to_have_text("worker lost")
+    expect(log).to_contain_text("in attempt 0")
+
+
+@pytest.mark.extended
+def test_page_explains_an_outage(cluster: LocalCluster, visit: Visit) -> None:
+    command = [sys.executable, "-m", "jobrunner", "token", "create", "ana", "--dir", cluster.directory]
+    visitors = [
+        visit(tolerated=LOSSES, token=token) for token in ("", subprocess.check_output(command).decode().strip())
+    ]
+    pages = [visitor.open() for visitor in visitors]
+    for page in pages:
+        expect(page.locator(".health")).to_contain_text("leader: master")
+    cluster.kill_master(1)
+    cluster.kill_master(2)
+    for page in pages:
+        expect(page.get_by_role("alert")).to_contain_text(re.compile("majority is down.*jobrunner cluster up"))
+
+
+@pytest.mark.extended
+def test_page_does_not_move_to_a_dead_master(cluster: LocalCluster, visit: Visit) -> None:
+    visitor = visit(tolerated=LOSSES)
+    page = visitor.open()
+    expect(page.locator(".health")).to_contain_text("leader: master")
+    cluster.pause(cluster.masters[0])  # So the page never hears that the others are down.
+    with page.expect_event(
+        "requestfailed", lambda request: request.url.endswith(f"{cluster.masters[2].address}/livez")
+    ):
+        for number in (2, 1, 0):
+            cluster.kill_master(number)
+    expect(page.get_by_role("alert")).to_contain_text("not responding")
+    assert page.url == visitor.url

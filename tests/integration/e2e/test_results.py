@@ -82,7 +82,9 @@ def test_run_prints_link_that_signs_in_once_and_read_only(tmp_path: Path) -> Non
 
             with pytest.raises(urllib.error.HTTPError, match="401"):
                 opener.open(f"{address}/api/v1/jobs")
-            assert json.load(opener.open(login))["role"] == "view"
+            identity = json.load(opener.open(login))
+            assert identity["role"] == "view"
+            opener.addheaders = [("jobrunner-session", identity["secret"])]
             assert submitted.split()[1] in opener.open(f"{address}/api/v1/jobs").read().decode()
             with pytest.raises(urllib.error.HTTPError, match=r"40[13]"):
                 opener.open(login)

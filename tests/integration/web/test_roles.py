@@ -14,6 +14,7 @@ from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.integration.web.web_cluster import WebCluster
+from tests.support.fakes.web import session
 
 
 def token(cluster: WebCluster, role: AccessRole, user: str = "ann") -> str:
@@ -69,7 +70,7 @@ def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebClust
     signed = Signer(cluster.described.token).sign(Grant(kind, AccessRole.VIEW, user, 0, int(time.time()) + 600))
     headers = {"Authorization": f"Bearer {signed}"}
     if kind is GrantKind.COOKIE:
-        headers = {"Cookie": f"jobrunner-{cluster.described.cluster_id[:8]}={signed}"}
+        headers = session(signed, cluster.described.token)
     with closing(http.client.HTTPConnection(cluster.addresses[1], timeout=60)) as connection:
         connection.request("GET", "/api/v1/events", headers=headers)
         stream = connection.getresponse()
@@ -87,9 +88,8 @@ def test_master_without_leader_refuses_personal_credentials() -> None:
     """It may have missed a revocation, also while it was down."""
     with LocalCluster(masters=3, workers=0) as cluster:
         address = cluster.masters[2].address
-        name = f"jobrunner-{cluster._cluster.cluster_id[:8]}"
         token = {"Authorization": f"Bearer {signed(cluster, GrantKind.TOKEN, 'ann')}"}
-        cookie = {"Cookie": f"{name}={signed(cluster, GrantKind.COOKIE, 'ann')}"}
+        cookie = session(signed(cluster, GrantKind.COOKIE, "ann"), cluster._cluster.token)
 
         def get(path: str, headers: dict[str, str]) -> Any:
             return urllib.request.urlopen(urllib.request.Request(f"http://{address}/{path}", None, headers), timeout=60)
@@ -105,7 +105,7 @@ def test_master_without_leader_refuses_personal_credentials() -> None:
             for path in ("metrics", "api/v1/jobs", "login"):
                 assert status(path, token) == status(path, cookie) == 503
                 assert status(path, {"Authorization": f"Bearer {cluster._cluster.token}"}) == 200
-                assert status(path, {"Cookie": f"{name}={signed(cluster, GrantKind.COOKIE, '')}"}) == 200
+                assert status(path, session(signed(cluster, GrantKind.COOKIE, ""), cluster._cluster.token)) == 200
 
         wait_until(lambda: status("metrics", token) == 200, what="a current master")
         with get("api/v1/events", token) as stream:

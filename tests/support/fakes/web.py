@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jobrunner.cluster.web.access.authorization import Authorizer
+from jobrunner.cluster.web.access.authorization import SESSION_SECRET, Authorizer
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.protocol.values import LogChunk
@@ -49,6 +49,12 @@ def make_authorizer(generations: Mapping[str, int] = {}, wall: float = NOW) -> A
 def token(kind: GrantKind = GrantKind.TOKEN, secret: str = SECRET, **changes: Any) -> str:
     given = {"role": AccessRole.VIEW, "user": "grafana", "generation": 0, "expires_s": int(NOW) + 1}
     return Signer(secret).sign(Grant(kind, **(given | changes)))
+
+
+def session(cookie: str, secret: str = SECRET) -> dict[str, str]:
+    """Return the headers of a page that has signed in and got this cookie."""
+    authorizer = Authorizer(cluster_id="", cluster_token=secret, host_names=(), generation=make_authorizer().generation)
+    return {"Cookie": f"jobrunner={cookie}", SESSION_SECRET: authorizer.secret_of(cookie)}
 
 
 def bearer(text: str) -> dict[str, str]:

@@ -27,7 +27,7 @@ SECRET = "hunter2"
 @pytest.mark.parametrize(
     "name",
     ["password", "DB_PASSWORD", "dbpassword", "apiKey", "api-key", "AWS_SECRET_ACCESS_KEY", "token", "authToken", "pwd",
-     "SSHKey", "sas", "credentials", "client_secret", "session.cookie"],
+     "SSHKey", "sas", "credentials", "client_secret", "session.cookie", "stripe_key", "group_secret_key"],
 )  # fmt: skip
 def test_value_with_secret_name_is_masked(name: str) -> None:
     """A short password cannot be recognized from its value alone."""
@@ -76,7 +76,7 @@ def test_only_secret_part_of_value_is_masked(value: str, shown: str) -> None:
     ("name", "value"),
     [("min_length", "3"), ("day", "2026-11-22T18:00:00Z"), ("input", "s3://books/Year2024/part-00001.txt"),
      ("keyboard", "us"), ("token_file", "/etc/token"), ("id", "0b6b3cb1-6b5e-4f0e-9a5c-111111111111"),
-     ("pattern", "GET /index.html")],
+     ("pattern", "GET /index.html"), ("group_key", "country"), ("sortKey", "col2"), ("partition-by-keys", "a,b")],
 )  # fmt: skip
 def test_ordinary_values_are_shown(name: str, value: str) -> None:
     """Users need them to tell runs of the same job apart."""

@@ -3,7 +3,7 @@
 1. `Host` must be an IP address or a known name, to prevent DNS rebinding.
 2. The request must not be cross-origin, according to headers that the browser sets and pages cannot forge.
 3. Methods other than GET and HEAD must send JSON, which an HTML form cannot do.
-4. The caller must have a role, from the cluster token, an access token or a cookie.
+4. The caller must have a role, from the cluster token, an access token, or a cookie together with its secret.
 
 Requests that expose no data, such as static files, need only the first check. Otherwise the checks do not depend on the
 method or path, so a new route cannot omit one.
@@ -24,6 +24,10 @@ from jobrunner.support.errors import Denied
 COOKIE_TTL_S = 12 * 3600
 READS = ("GET", "HEAD")
 JSON = "application/json"
+
+# Browsers send a cookie to all ports of its host. So it counts only with this header, whose value only the page's
+# origin holds.
+SESSION_SECRET = "jobrunner-session"
 
 # "none": the user typed the URL or opened a bookmark.
 _OWN_SITES = ("same-origin", "none")
@@ -87,17 +91,23 @@ class Authorizer:
     async def caller(self, headers: Mapping[str, str], cookies: Mapping[str, str]) -> Caller:
         """Return the caller, or ANONYMOUS if there is no token or cookie.
 
-        Raises Denied for an invalid token. An invalid or expired cookie is ignored.
+        Raises Denied for an invalid token. A cookie is ignored if it is invalid, expired or without its secret.
         """
         if authorization := headers.get("Authorization", ""):
             return await self.caller_of_token(authorization.removeprefix(_BEARER).strip())
-        for name in (f"__Host-{self.cookie}", self.cookie):
-            if name in cookies:
+        secret = headers.get(SESSION_SECRET, "").encode(errors="surrogateescape")
+        for cookie in cookies.values():
+            if hmac.compare_digest(secret, self.secret_of(cookie).encode()):
                 try:
-                    return await self._caller_of(self.signer.read(GrantKind.COOKIE, cookies[name], self.wall()))
+                    return await self._caller_of(self.signer.read(GrantKind.COOKIE, cookie, self.wall()))
                 except Denied:
                     continue
         return ANONYMOUS
+
+    def secret_of(self, cookie: str) -> str:
+        """Return the value of the header SESSION_SECRET that belongs to a cookie."""
+        text = f"jobrunner session {cookie}"
+        return hmac.digest(self._cluster_token, text.encode(errors="surrogateescape"), "sha256").hex()
 
     async def caller_of_token(self, token: str) -> Caller:
         """Return the caller identified by the cluster token or an access token. Raises Denied."""

@@ -1,14 +1,14 @@
 """Browser sign-in and sign-out: a ticket or access token is exchanged for a cookie.
 
     POST tickets {"role": "operate", "user": "etl"}   returns {"ticket": …}; requires the cluster token
-    POST login {"ticket": …} or {"token": …}          sets the cookie; returns {"role": "operate", "user": "etl"}
+    POST login {"ticket": …} or {"token": …}          sets the cookie; returns the role, the user and the secret
     GET login                                         returns the caller's role and user; role "none" if anonymous
     DELETE login                                      deletes the cookie
 
 `jobrunner ui` puts the ticket in the URL fragment, which is never sent to a server or logged. A ticket is single-use,
 expires after a minute by default, and is valid only in the process that issued it.
 
-The cookie is HttpOnly and SameSite=Strict.
+The cookie is HttpOnly and SameSite=Strict. The page keeps the secret in its origin's storage, and sends it as a header.
 """
 
 import math
@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import ANONYMOUS, COOKIE_TTL_S, Authorizer, Caller, is_secure
+from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, check_user
 from jobrunner.support.errors import Denied, SpecError
 
@@ -29,9 +30,10 @@ _TICKETS_MAX = 1_000
 _Body = TypeVar("_Body", bound=msgspec.Struct)
 
 
-class LoginView(msgspec.Struct, frozen=True):
+class LoginView(msgspec.Struct, frozen=True, omit_defaults=True):
     role: str
     user: str
+    secret: str = ""  # Only in the response that sets the cookie.
 
 
 class LoginCredentials(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -105,7 +107,8 @@ class Login:
             expires_s=int(expires_s),
         )
         ttl_s = int(expires_s - authorizer.wall())
-        return self._set_cookie(request, _caller_response(caller), authorizer.signer.sign(grant), ttl_s)
+        cookie = authorizer.signer.sign(grant)
+        return self._set_cookie(request, _caller_response(caller, authorizer.secret_of(cookie)), cookie, ttl_s)
 
     async def _check(self, credentials: LoginCredentials) -> tuple[Caller, float]:
         """Return the caller and the cookie's expiry, which is no later than the token's. Raises Denied."""
@@ -125,16 +128,17 @@ class Login:
 
     def _set_cookie(self, request: web.Request, response: web.Response, value: str, seconds: int) -> web.Response:
         secure = is_secure(request)
+        # With one name for all ports, signing in at one master would sign out the pages of the others.
+        _, port = split_address(request.headers.get("Host", ""))
+        name = f"{self._authorizer.cookie}-{port}"
         if secure:
-            name = f"__Host-{self._authorizer.cookie}"
-        else:
-            name = self._authorizer.cookie
+            name = f"__Host-{name}"
         response.set_cookie(name, value, max_age=seconds, path="/", httponly=True, samesite="Strict", secure=secure)
         return response
 
 
-def _caller_response(caller: Caller) -> web.Response:
-    return _json_response(LoginView(caller.role.name.lower(), caller.user))
+def _caller_response(caller: Caller, secret: str = "") -> web.Response:
+    return _json_response(LoginView(caller.role.name.lower(), caller.user, secret))
 
 
 def _json_response(view: msgspec.Struct) -> web.Response:

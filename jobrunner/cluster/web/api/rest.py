@@ -1,6 +1,7 @@
 """The REST handlers, which translate parameters into requests to the masters."""
 
 import asyncio
+import fnmatch
 import sys
 from typing import Annotated, Literal, TypeVar
 
@@ -31,6 +32,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.cluster import DrainStatus, DrainWorker
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rerun import Rerun, rerun_of
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, check_owner
 from jobrunner.protocol.status import (
@@ -104,6 +106,9 @@ class JobsQuery(Parameters, frozen=True):
     state: tuple[JobState, ...] = ()
     name: Annotated[str, msgspec.Meta(description="Glob pattern, such as etl-*.")] = ""
     user: str = ""
+    search: Annotated[
+        str, msgspec.Meta(description="Words in any case. Each is part of the name, the start of the id, or user:NAME.")
+    ] = ""
     limit: Limit = 100
     after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
     fresh: Fresh = False
@@ -128,12 +133,18 @@ async def list_jobs(source: ApiBackend, params: JobsQuery, caller: Caller) -> Jo
             stale=not params.fresh, after=after, user=params.user, name=params.name, states=params.state, limit=limit
         )
         page = await call_masters(source, query, JobList)
-        jobs += page.jobs
+        jobs += [job for job in page.jobs if all(_has_word(job, word) for word in params.search.casefold().split())]
         after = page.next
         if after is None:
             break
         await asyncio.sleep(0)
     return JobList(jobs, after)
+
+
+def _has_word(job: JobStatus, word: str) -> bool:
+    is_in_id = word.startswith("j-") and job.id.startswith(word)
+    is_in_name = fnmatch.fnmatchcase(job.name.casefold(), f"*{word.replace('[', '[[]')}*")
+    return is_in_id or is_in_name or word == f"user:{job.user.casefold()}"
 
 
 def _job_id(text: str) -> JobId:
@@ -146,6 +157,12 @@ def _job_id(text: str) -> JobId:
 async def get_job(source: ApiBackend, params: JobPath, caller: Caller) -> JobStatus:
     """Get a job."""
     return await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+
+
+async def get_rerun(source: ApiBackend, params: JobPath, caller: Caller) -> Rerun:
+    """Get the command that runs a failed or killed job again."""
+    job = await get_job(source, params, caller)
+    return rerun_of(job.command, job.sources)
 
 
 class KillBody(Parameters, frozen=True):
@@ -347,7 +364,7 @@ async def resume_worker(source: ApiBackend, params: WorkerBody, caller: Caller) 
 
 class MasterBody(Parameters, frozen=True):
     master: Number
-    reason: Reason = ""
+    reason: Annotated[str, msgspec.Meta(description="Not recorded.")] = ""
 
 
 async def transfer_leadership(source: ApiBackend, params: MasterBody, caller: Caller) -> TransferResponse:
@@ -446,6 +463,7 @@ TABLE = RouteTable(
     (
         Route(method="GET", path="/jobs", handler=list_jobs),
         Route(method="GET", path="/jobs/{job}", handler=get_job),
+        Route(method="GET", path="/jobs/{job}/rerun", handler=get_rerun),
         Route(method="GET", path="/jobs/{job}/history", handler=get_history),
         Route(method="GET", path="/jobs/{job}/attempts", handler=list_attempts),
         Route(

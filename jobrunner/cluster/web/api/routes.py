@@ -118,6 +118,9 @@ def _convert(arguments: dict[str, object], struct_type: type[Parameters]) -> Par
         return msgspec.convert(arguments, struct_type, strict=False)
     except msgspec.ValidationError as error:
         text, _, location = str(error).partition(" - at `$.")
+        # Only job ids have a pattern.
+        if "matching regex" in text:
+            text = "expected a whole job id, which is j- and 26 characters, or a UUID"
         if location:
             text = f"{location.rstrip('`')}: {text}"
         raise SpecError(text) from None

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 from itertools import islice
+from pathlib import Path
 from typing import Protocol
 from urllib.parse import urlencode
 
@@ -16,12 +17,14 @@ from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.errors import ClusterUnavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import clamp_offset
+from jobrunner.worker.logs import capture
 
 
 class ApiBackend(Protocol):
     """The interface that routes require from their host process: a master or `jobrunner ui`."""
 
     settings: Settings
+    cluster_directory: Path | None  # Workers on this machine write their logs there.
     http: ClusterSession  # For requests to workers, with the cluster's credentials.
 
     async def call(self, message: Message) -> Message:
@@ -47,6 +50,8 @@ class ApiBackend(Protocol):
 # If an attempt's worker is unreachable, ask this many other workers for its log.
 _FALLBACKS_MAX = 2
 
+_CHUNK_BYTES = 1 << 20
+
 
 async def read_log(
     source: ApiBackend, info: AttemptInfo, stream: str, offset: int, fallback_workers: Iterable[str] = ()
@@ -55,6 +60,14 @@ async def read_log(
     for worker in (info.worker, *islice(fallback_workers, _FALLBACKS_MAX)):
         with contextlib.suppress(ClusterUnavailable):
             return await fetch_worker_log(source, replace(info, worker=worker), stream, offset)
+    if source.cluster_directory is not None:
+        directory = str(source.cluster_directory)
+        with contextlib.suppress(OSError):
+            chunk = await asyncio.to_thread(
+                capture.read_log, directory, info.attempt, stream=stream, offset=offset, bytes_max=_CHUNK_BYTES
+            )
+            if chunk is not None and chunk.total:
+                return replace(chunk, origin="store")
     return retained_log(info, stream, offset)
 
 

@@ -31,7 +31,8 @@ from jobrunner.support.settings.structs import WebSection
 
 HEADERS = {
     # User content cannot inject scripts, styles or external URLs, even if the web UI has a bug.
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "connect-src 'self' http://127.0.0.1:*/livez http://localhost:*/livez; "
     "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -131,7 +132,9 @@ class HttpFrontEnd:
             lines = [f"{check.name}: {_verdict(check.ok)}" for check in checks]
         else:
             lines = [_verdict(is_ok)]
-        return web.Response(status=200 if is_ok else 503, text="\n".join(lines) + "\n")
+        # A page asks another master whether it is alive before it moves there.
+        headers = {"Access-Control-Allow-Origin": "*"} if request.path_qs == "/livez" else {}
+        return web.Response(status=200 if is_ok else 503, text="\n".join(lines) + "\n", headers=headers)
 
 
 def _verdict(is_ok: bool) -> str:

@@ -2,6 +2,7 @@
 
 import secrets
 from collections.abc import Sequence
+from pathlib import Path
 
 from jobrunner.cluster.web.access.authorization import Authorizer, Caller
 from jobrunner.cluster.web.api.app import App
@@ -17,8 +18,16 @@ from jobrunner.support.settings.structs import Settings
 class ClientBackend:
     """The source of the REST API's data (an ApiBackend). It forwards requests to the masters as a client."""
 
-    def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        cluster_token: str,
+        cluster_id: str,
+        settings: Settings,
+        cluster_directory: Path | None = None,
+    ) -> None:
         self.settings = settings
+        self.cluster_directory = cluster_directory
         self.masters = connect_masters(addresses, cluster_id=cluster_id, cluster_token=cluster_token, settings=settings)
         self.http = self.masters.session
 

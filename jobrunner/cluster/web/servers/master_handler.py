@@ -1,6 +1,7 @@
 """The web UI and REST API on a master. Any master serves requests, forwarding to the leader only when necessary."""
 
 import contextlib
+from pathlib import Path
 
 from aiohttp import web
 
@@ -28,6 +29,7 @@ class MasterBackend:
 
     def __init__(self, parts: MasterParts) -> None:
         self.settings = parts.config.settings
+        self.cluster_directory: Path | None = parts.config.directory.parent
         self.http = parts.http
         self._parts = parts
         self._leader: MasterClient | None = None

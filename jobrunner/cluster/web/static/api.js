@@ -10,47 +10,107 @@ export class Problem extends Error {
   }
 }
 
-async function request(method, path, body) {
-  const options = { method, headers: { Accept: "application/json", ...lastEventId && { "jobrunner-index": lastEventId } } };
-  if (body) {
-    options.headers["Content-Type"] = "application/json";
-    options.body = JSON.stringify(body);
-  }
-  let response;
+// A request fails if its response stalls for this long.
+const READ_TIMEOUT_MS = 10_000;
+const WRITE_TIMEOUT_MS = 30_000; // A write may have to wait for an election.
+const STREAM_TIMEOUT_MS = 35_000; // An idle stream has a comment every 15 s.
+const PROBE_TIMEOUT_MS = 2000;
+
+const PREFIX = new URL(".", document.baseURI).pathname; // A proxy may serve several clusters from one origin.
+
+// The cookie reaches all ports of this host, so it counts only with a secret that stays in this origin's storage.
+const SECRET_KEY = `jobrunner-session ${PREFIX}`;
+let unstoredSecret = null; // Browsers may block storage.
+
+export function sessionSecret() {
+  try { return unstoredSecret ?? localStorage.getItem(SECRET_KEY) ?? ""; } catch { return ""; }
+}
+
+function keepSecret(secret) {
+  try { localStorage.setItem(SECRET_KEY, secret); } catch { unstoredSecret = secret; }
+}
+
+// Send a request, and return the response's {headers, blob}. With `onText`, pass the body to it as it arrives instead.
+async function request(path, { body, headers, onText, timeoutMs = body ? WRITE_TIMEOUT_MS : READ_TIMEOUT_MS } = {}) {
+  const controller = new AbortController();
+  let timer, response;
+  const extendTimeout = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => controller.abort(), timeoutMs);
+  };
+  const [chunks, decoder] = [[], new TextDecoder()];
   try {
-    response = await fetch(path, options);
+    extendTimeout();
+    response = await fetch(path, {
+      signal: controller.signal,
+      ...body && { method: "POST", body: JSON.stringify(body) },
+      headers: { "jobrunner-session": sessionSecret(), ...lastEventId && { "jobrunner-index": lastEventId },
+                 ...body && { "Content-Type": "application/json" }, ...headers },
+    });
+    const reader = response.body.getReader();
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      extendTimeout();
+      if (onText && response.ok) onText(decoder.decode(chunk.value, { stream: true }));
+      else chunks.push(chunk.value);
+    }
   } catch {
-    throw new Problem(0, "the master that serves this page is not responding");
+    const advice = body ? "check whether the action took effect before you repeat it" : "if the cluster is stopped, start it with `jobrunner cluster up`";
+    throw new Problem(0, `the server of this page is not responding; ${advice}`);
+  } finally {
+    clearTimeout(timer);
+    controller.abort();
   }
-  if (response.ok) return response;
-  const problem = await response.json().catch(() => ({}));
+  const answer = { headers: response.headers, blob: new Blob(chunks) };
+  if (response.ok) return answer;
+  const problem = await json(answer).catch(() => ({}));
   throw new Problem(response.status, problem.detail ?? `${response.status} ${response.statusText}`);
 }
 
-// `path` is relative to /api/v1. URLs are relative, so the UI works under any proxy prefix.
-export const get = async (path) => (await request("GET", `api/v1/${path}`)).json();
-
-// Fetch a log starting at `offset`: {text, next, skipped, origin}. A negative offset counts from the end.
-export async function getLog(attempt, stream, offset) {
-  const [job, ...rest] = attempt.split("/");
-  const path = `jobs/${job}/attempts/${rest.join("/")}/log?stream=${stream}`;
-  const response = await request("GET", `api/v1/${path}&offset=${offset}`);
-  const bytes = await response.arrayBuffer();
-  const from = Number(response.headers.get("jobrunner-log-offset") ?? Math.max(0, offset));
-  return { text: new TextDecoder().decode(bytes), next: from + bytes.byteLength, skipped: from > 0 && offset < 0,
-           origin: response.headers.get("jobrunner-log-from") };
+async function json({ blob }) {
+  try {
+    return JSON.parse(await blob.text());
+  } catch { // Such as the sign-in page of a proxy.
+    throw new Problem(502, "the response is not from jobrunner; reload the page");
+  }
 }
 
-export const post = async (path, body = {}) => (await request("POST", `api/v1/${path}`, body)).json();
+// `path` is relative to /api/v1. URLs are relative, so the UI works under any proxy prefix.
+export const get = (path) => request(`api/v1/${path}`).then(json);
 
-// Return the current identity: {role, user}. With a ticket or a token, sign in first.
-export const login = async (proof) => (await request(proof ? "POST" : "GET", "login", proof)).json();
+export const post = (path, body = {}) => request(`api/v1/${path}`, { body }).then(json);
+
+// Fetch a log from `offset` to its end: {blob, from, origin}. A negative offset counts from the end.
+export async function getLog(attempt, stream, offset) {
+  const [job, ...rest] = attempt.split("/");
+  const { headers, blob } = await request(`api/v1/jobs/${job}/attempts/${rest.join("/")}/log?stream=${stream}&offset=${offset}`);
+  const [from, size, origin] = ["offset", "size", "from"].map((name) => headers.get(`jobrunner-log-${name}`));
+  const next = Number(from) + blob.size;
+  const more = blob.size && next < Number(size) ? [(await getLog(attempt, stream, next)).blob] : [];
+  return { blob: new Blob([blob, ...more]), from: Number(from), origin };
+}
+
+// Return the current identity: {role, user}.
+export const identify = () => request("login").then(json);
+
+// Sign in with a {ticket} or a {token}.
+export async function login(proof) {
+  keepSecret((await request("login", { body: proof }).then(json)).secret);
+}
+
+// Continue the session of another master's page, unless its secret is wrong. A master without a leader cannot tell.
+export async function adopt(secret) {
+  const identity = await request("login", { headers: { "jobrunner-session": secret } }).then(json).catch(() => ({}));
+  if (identity.role !== "none") keepSecret(secret);
+}
+
+// Whether jobrunner responds at `base`. Another program may have taken a dead master's port.
+export const isAlive = (base) => fetch(`${base}livez`, { credentials: "omit", signal: AbortSignal.timeout(PROBE_TIMEOUT_MS) })
+  .then(async (response) => (await response.text()) === "ok\n").catch(() => false);
 
 // Browsers limit the connections per host, so one tab reads the events and broadcasts them to the others. When it
 // closes, another one takes over.
 
-const NAME = `jobrunner-events ${new URL(".", document.baseURI).pathname}`;
-const KINDS = ["jobs", "job", "history", "cluster", "reset"];
+const NAME = `jobrunner-events ${PREFIX}`;
 const RECONNECT_MS = 2000;
 
 // Call `listener(kind, data)` for every event. The kinds "open" and "lost" report the state of the stream.
@@ -71,19 +131,28 @@ export function follow(listener) {
     else if (state) channel.postMessage([state]);
   };
   channel.postMessage(["hello"]);
-  const streamForever = () => new Promise(() => stream(broadcast));
+  const streamForever = () => stream(broadcast);
   if (navigator.locks) navigator.locks.request(NAME, streamForever);
   else streamForever(); // The Web Locks API requires TLS or localhost.
 }
 
-function stream(broadcast) {
-  const source = new EventSource("api/v1/events");
-  source.onopen = () => broadcast("open");
-  source.onerror = () => {
-    broadcast("lost");
-    if (source.readyState === EventSource.CLOSED) setTimeout(() => stream(broadcast), RECONNECT_MS);
-  };
-  for (const kind of KINDS) source.addEventListener(kind, (event) => broadcast(kind, JSON.parse(event.data), event.lastEventId));
+// An EventSource can neither send the session's secret nor time out.
+async function stream(broadcast) {
+  for (;;) {
+    let unparsed = null;
+    const onText = (text) => {
+      if (unparsed === null) broadcast("open");
+      const events = ((unparsed ?? "") + text).split("\n\n");
+      unparsed = events.pop();
+      for (const event of events) {
+        const fields = Object.fromEntries(event.split("\n").map((line) => /^(\w*):? ?(.*)/s.exec(line).slice(1)));
+        if (fields.event) broadcast(fields.event, JSON.parse(fields.data), fields.id ?? lastEventId);
+      }
+    };
+    await request("api/v1/events", { onText, headers: { Accept: "text/event-stream" }, timeoutMs: STREAM_TIMEOUT_MS }).catch(() => {});
+    broadcast("lost"); // The page then polls, and shows the errors of those requests.
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
+  }
 }
 
 // The cluster's status, with the workers of all pages.

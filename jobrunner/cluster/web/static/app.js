@@ -4,10 +4,10 @@
 //                  ▲ on events, or by polling if there is no event stream
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
-import { follow, getCluster, login, Problem } from "./api.js";
+import { adopt, follow, get, getCluster, identify, isAlive, login, Problem, sessionSecret } from "./api.js";
 import { go, href, read } from "./address.js";
 import { setUtc } from "./format.js";
-import { head } from "./head.js";
+import { head, outage } from "./head.js";
 import { listen } from "./keys.js";
 import * as attempt from "./attempt.js";
 import * as cluster from "./cluster.js";
@@ -16,14 +16,16 @@ import * as jobs from "./jobs.js";
 import * as locks from "./locks.js";
 
 const REFRESH_MS_MIN = 1000; // Minimum interval between refreshes.
-const BACKOFF = 10; // The interval as a multiple of the last load time, so that a busy master is polled less.
-const POLL_MS = 5000; // Polling interval without an event stream.
+const BACKOFF = 10; // The interval as a multiple of the last response time, so that a busy master is polled less.
+const POLL_MS = 5000; // Polling interval of the header, and of views without an event stream.
 const HEAD_MS = 2000; // Minimum interval between reloads of the header.
-const FAILURES_MAX = 2; // Consecutive requests without a response before failing over to another master.
+const FAILOVERS_MAX = 3; // Tries per outage. Later on, the masters' ports may belong to other programs.
+const SHORT_ID = /^j-\w{1,25}$/i;
 const CACHED_MAX = 20; // Views cached for the browser's back button.
 
 const cache = new Map(); // URL -> data.
-let route, view, data, problem, nextRefreshAt = 0, isLoading = false, refreshAgain = false, timer, streaming = false, loginError = "", failures = 0, headAt = 0, headTimer = null, frame = null;
+let route, view, data, problem, nextRefreshAt = 0, isLoading = false, refreshAgain = false, timer, streaming = false, loginError = "", frame = null;
+let headAt = 0, headTimer = null, isHeadLoading = false, reloadsHead = false, headProblem = null, actionProblem = null, failovers = 0;
 let session = { cluster: null, role: "view", user: "" };
 
 // Return a function that updates a view's data, and redraws only if that view is still shown.
@@ -43,7 +45,7 @@ function open() {
   cache.delete(address);
   cache.set(address, data);
   if (cache.size > CACHED_MAX) cache.delete(cache.keys().next().value);
-  [problem, isLoading] = [null, false];
+  [problem, actionProblem, isLoading] = [null, null, false];
   if (previousAddress) scrollTo(0, 0);
   draw();
   return refresh();
@@ -55,47 +57,65 @@ async function refresh() {
   clearTimeout(timer);
   const target = data;
   const began = Date.now();
+  let respondedAt = null;
+  const put = (change) => {
+    respondedAt ??= Date.now();
+    updaterOf(target)(change);
+  };
   loadHead();
   try {
-    await view.load(route, updaterOf(target), target);
-    failures = 0;
+    await (SHORT_ID.test(route.job) ? completeId(route) : view.load(route, put, target));
     if (target === data) problem = null;
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
-    failures = error.status ? 0 : failures + 1;
-    if (failures >= FAILURES_MAX) failOver();
+    if (!error.status) failOver();
     if (target === data) problem = error;
   } finally {
     if (target === data) {
       isLoading = false;
-      nextRefreshAt = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * (Date.now() - began)));
+      nextRefreshAt = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * ((respondedAt ?? Date.now()) - began)));
       draw();
-      const wait = refreshAgain || failures ? nextRefreshAt - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);
+      const wait = refreshAgain || problem?.status === 0 ? nextRefreshAt - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);
       if (wait) timer = setTimeout(() => (document.hidden ? null : refresh()), wait);
     }
   }
 }
 
-// Load the header's data, throttled. Retry while there is no leader.
+// Go to the only job whose id starts with `short.job`, or else to the list of such jobs.
+async function completeId(short) {
+  const { jobs } = await get(`jobs?search=${short.job}&limit=2`);
+  if (route === short) go(href(jobs.length === 1 ? { ...short, job: jobs[0].id } : { find: short.job }), { replace: true });
+}
+
+// Load the header's data, throttled. It is also polled, because a master that hangs does not end the event stream.
 function loadHead() {
-  if (headTimer) return;
+  reloadsHead = isHeadLoading; // An event that arrives during a request may be newer than the response.
+  if (isHeadLoading) return;
+  clearTimeout(headTimer);
   headTimer = setTimeout(async () => {
-    headAt = Date.now() + HEAD_MS;
-    headTimer = null; // An event that arrives from now on is newer than the response.
-    const cluster = await getCluster().catch((problem) => problem);
-    const failed = cluster instanceof Problem;
-    if (!failed) session = { ...session, cluster };
-    if (!failed) draw();
-    if (!document.hidden && (failed ? cluster.status !== 401 : cluster.leader === null)) loadHead();
+    [isHeadLoading, headAt] = [true, Date.now() + HEAD_MS];
+    try {
+      const [cluster, identity] = await Promise.all([getCluster(), identify()]);
+      [session, headProblem, failovers] = [{ ...identity, cluster }, null, 0];
+    } catch (error) {
+      headProblem = error;
+      if (!error.status) failOver();
+    }
+    isHeadLoading = false;
+    draw();
+    if (reloadsHead) loadHead();
+    else headTimer = setTimeout(() => (document.hidden ? null : loadHead()), POLL_MS);
   }, Math.max(0, headAt - Date.now()));
 }
 
-// Every master serves the same UI. `jobrunner ui` and proxies do their own failover.
-function failOver() {
+// Move to another master of this host, for which the cookie is valid too. `jobrunner ui` and proxies do their own failover.
+async function failOver() {
   const masters = session.cluster?.masters ?? [];
-  const others = masters.filter((master) => master.address !== location.host && master.role !== "down");
-  const next = others.find((master) => master.role === "leader") ?? others[0];
-  if (next && others.length < masters.length) location.replace(`http://${next.address}${location.pathname}${location.search}`);
+  if (!masters.some((master) => master.address === location.host) || ++failovers > FAILOVERS_MAX || await isAlive("")) return;
+  const others = masters.filter(({ address, role }) => address !== location.host && address.startsWith(`${location.hostname}:`) && role !== "down");
+  const alive = await Promise.all(others.map(({ address }) => isAlive(`http://${address}/`)));
+  const next = others[alive.indexOf(true)];
+  if (next) location.replace(`http://${next.address}/${location.search}#s=${sessionSecret()}`);
 }
 
 // Coalesce redraws into one per animation frame.
@@ -107,16 +127,18 @@ function paint() {
   const now = Date.now();
   const name = view.title(data, route);
   document.title = `${name} · jobrunner`;
-  const body = problem?.status === 401 ? signIn() : html`
-    ${problem ? html`<p class="problem" role="alert">${problem.message}</p>` : nothing}
+  const failed = actionProblem ?? problem ?? headProblem;
+  const message = failed?.message ?? outage(session.cluster);
+  const body = (problem ?? headProblem)?.status === 401 ? signIn() : html`
+    ${message ? html`<p class="problem" role="alert">${message}</p>` : nothing}
     ${view.view(data, route, { now, put: updaterOf(data), reload: refresh, ...session })}`;
-  render(html`${head(route, session)}<main id="main" tabindex="-1">${body}</main>`, document.body);
+  render(html`${head(route, headProblem ? {} : session)}<main id="main" tabindex="-1">${body}</main>`, document.body);
 }
 
 const signIn = () => html`
   <form class="login" @submit=${async (event) => {
     event.preventDefault();
-    await submitLogin({ token: event.target.token.value.trim() });
+    await signInWith(login({ token: event.target.token.value.trim() }));
   }}>
     <h1>Sign in</h1>
     <p>Run <code>jobrunner ui</code> on a machine that has the cluster's token, or enter an access token from
@@ -126,19 +148,34 @@ const signIn = () => html`
     <button>Sign in</button>
   </form>`;
 
-async function submitLogin(body) {
+async function signInWith(request) {
   try {
-    session = { ...session, ...(await login(body)) };
-    problem = null;
-    await refresh();
+    await request;
+    [loginError, problem, headProblem, headAt] = ["", null, null, 0];
   } catch (error) {
-    loginError = error.message;
-    draw();
+    loginError = error.message; // An earlier session may still be valid.
   }
+  if (route) refresh();
+}
+
+// The URL's fragment may hold a ticket (t), or the secret of a session at another master (s).
+async function signInFromLink() {
+  const [, kind, value] = /^#([ts])=(.+)/.exec(location.hash) ?? [];
+  if (!kind) return;
+  history.replaceState(null, "", location.pathname + location.search);
+  await signInWith(kind === "t" ? login({ ticket: value }) : adopt(value));
+}
+
+// Show the error of a button's request, until the next click.
+function onUnhandled(event) {
+  if (!(event.reason instanceof Problem)) return;
+  event.preventDefault();
+  actionProblem = event.reason;
+  draw();
 }
 
 function onEvent(kind, data) {
-  loadHead();
+  if (kind !== "lost") loadHead();
   if (kind === "open" || kind === "lost") {
     const lost = streaming && kind === "lost";
     streaming = kind === "open";
@@ -150,12 +187,9 @@ function onEvent(kind, data) {
 }
 
 async function start() {
-  const ticket = location.hash.startsWith("#t=") && location.hash.slice(3);
-  if (ticket) {
-    history.replaceState(null, "", location.pathname + location.search);
-    await login({ ticket }).catch((problem) => { loginError = problem.message; }); // An earlier cookie may still be valid.
-  }
-  login().then((identity) => { session = { ...session, ...identity }; draw(); }, () => {});
+  await signInFromLink();
+  addEventListener("hashchange", signInFromLink);
+  addEventListener("unhandledrejection", onUnhandled);
   addEventListener("popstate", open);
   document.addEventListener("click", click);
   document.addEventListener("visibilitychange", () => { if (!document.hidden) refresh(); });
@@ -167,6 +201,7 @@ async function start() {
 
 // Follow links without a page load. Clicking a row follows its link.
 function click(event) {
+  actionProblem = null;
   if (event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey) return;
   const row = event.target.closest("a, button, input, summary") ? null : event.target.closest("[data-row]");
   const link = event.target.closest("a[href]") ?? (getSelection().isCollapsed ? row?.querySelector("a[href]") : null);

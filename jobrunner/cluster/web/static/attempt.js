@@ -4,12 +4,12 @@ import { html, nothing } from "./lit-html/lit-html.js";
 import { get, getLog } from "./api.js";
 import { href } from "./address.js";
 import { bytes, duration } from "./format.js";
-import { clockTime, command, facts, section, stateMark, time } from "./parts.js";
-import { cause, fileName, LIVE, origin, recordPlace, seconds, task } from "./words.js";
+import { clockTime, facts, failedRecord, replayCommand, section, stateMark, time } from "./parts.js";
+import { cause, fileName, LIVE, LOST_ENDS, origin, seconds, task } from "./words.js";
 import "./log.js";
 
 const STREAMS = ["stdout", "stderr"];
-const FIRST_BYTES = 262144; // Only the tail of a longer log is loaded.
+const FIRST_BYTES = 262144; // The start of a longer log is loaded on demand.
 
 export const events = new Set(["job", "jobs", "history"]);
 
@@ -22,63 +22,91 @@ export async function load(route, put, data) {
   const selected = number === undefined ? page.attempts.findLast((attempt) => attempt.state === "done") ?? page.attempts.at(-1)
     : page.attempts.find((attempt) => attempt.attempt.endsWith(`/${number}`));
   put({ job, attempts: page.attempts, selected, number });
-  if (!selected) return;
-  await Promise.all(STREAMS.map(async (stream) => {
-    const loaded = data.logs?.[stream] ?? { text: "", next: -FIRST_BYTES };
-    if (loaded.ended) return;
-    const chunk = await getLog(selected.attempt, stream, loaded.next).catch((problem) => ({ text: "", problem: problem.message }));
-    const log = { ...loaded, ...chunk, text: loaded.text + chunk.text, ended: selected.state !== "running" && !chunk.text };
-    put({ logs: { ...data.logs, [stream]: log } });
-  }));
+  if (selected) await loadLogs(selected, put, data, { isWhole: false });
 }
+
+// `data.logs` has an entry for each attempt and stream: {blob, from, text, origin, ended}.
+const logKey = (attempt, stream) => `${attempt.attempt} ${stream}`;
+const logsOf = (attempt, data) => STREAMS.map((stream) => data.logs?.[logKey(attempt, stream)]);
+
+// Load what an attempt's logs have gained. With `isWhole`, also load their start.
+const loadLogs = (attempt, put, data, { isWhole }) => Promise.all(STREAMS.map(async (stream) => {
+  const key = logKey(attempt, stream);
+  const known = data.logs?.[key];
+  if (known?.ended && !(isWhole && known.from)) return;
+  // The last lines that the masters keep have offsets of their own, so they are never joined with a log.
+  const isContinued = known && known.origin !== "tail" && !(isWhole && known.from);
+  let log = await getLog(attempt.attempt, stream, isContinued ? known.from + known.blob.size : isWhole ? 0 : -FIRST_BYTES);
+  if (log.origin === "tail" && known?.text && known.origin !== "tail") log = known;
+  else if (isContinued && log.origin !== "tail") log = { ...known, blob: new Blob([known.blob, log.blob]) };
+  const text = await log.blob.text();
+  const isOvertaken = data.logs?.[key] !== known && !isWhole;
+  if (!isOvertaken) put({ logs: { ...data.logs, [key]: { ...log, text, ended: attempt.state !== "running" && text === known?.text } } });
+}));
 
 // Polling interval in ms for the log of a running attempt.
 export const every = (data) => (data.selected?.state === "running" ? 1000 : null);
 
-export function view(data, route, { now }) {
-  const { job, selected, attempts, logs } = data;
+export function view(data, route, { now, put }) {
+  const { job, selected, attempts } = data;
   if (!job) return nothing;
   const crumb = html`<p class="crumb"><a href=${href({ job: job.id })}>${job.name}</a></p>`;
   if (!selected) return html`${crumb}<h1>${route.attempt}</h1><p class="empty">${number(route) === undefined && LIVE.has(job.state)
     ? "This task has not started." : "This attempt is no longer retained. The masters keep only winning attempts and recent failures."}</p>`;
+  const isLost = LOST_ENDS.has(selected.state);
   const code = origin(selected.traceback);
   const end = selected.ended_at ? Date.parse(selected.ended_at) : selected.state === "running" ? now : null;
   return html`
     ${crumb}
     <header class="title"><h1>${task(selected.attempt)}</h1>
-      <p class="now">${["running", "done"].includes(selected.state) ? stateMark(selected.state) : html`${stateMark("failed")} (${cause(selected.state)})`}</p></header>
-    ${selected.message ? html`<section class="failure"><h2>${selected.message}</h2>${facts([
-      ["Record", selected.input && html`${selected.record ? html`<code class="record">${selected.record}</code>` : nothing}
-        <span>${recordPlace(selected.input)}</span>`],
+      <p class="now">${outcome(selected)}</p></header>
+    ${selected.message && !isLost ? html`<section class="failure"><h2 tabindex="0">${selected.message}</h2>${facts([
+      ["Record", failedRecord(selected)],
       ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}<span>${fileName(code.file)} line ${code.line}</span>`],
-      ["Debug", command(`jobrunner replay ${selected.attempt} --pdb`)]])}</section>` : nothing}
+      ["Debug", replayCommand(job, selected.attempt)]])}</section>` : nothing}
     ${facts([
+      ["Cause", isLost && selected.message],
       ["Worker", html`${selected.worker_id === null ? "" : `${selected.worker_id} `}<small>${selected.worker || "gone"}</small>`],
       ["Started", selected.began_at && time(selected.began_at)],
       [selected.state === "running" ? "Running for" : "Duration", selected.began_at && end && duration((end - Date.parse(selected.began_at)) / 1000)],
     ])}
-    ${section("Log", log(selected, logs ?? {}), logOrigin(logs ?? {}))}
+    ${section("Log", log(selected, put, data), logOrigin(logsOf(selected, data)))}
     ${attempts.length > 1 ? section("Attempts of this task", others(job, attempts, selected)) : nothing}`;
 }
 
 const number = (route) => route.attempt.split("/")[2];
 
-function log(selected, logs) {
-  const texts = STREAMS.map((stream) => [stream, logs[stream]?.text]);
+function outcome({ state }) {
+  if (state === "running" || state === "done") return stateMark(state);
+  return LOST_ENDS.has(state) ? stateMark(cause(state)) : html`${stateMark("failed")} (${cause(state)})`;
+}
+
+function logText(selected, logs) {
+  const texts = STREAMS.map((stream, index) => [stream, logs[index]?.text]);
   if (selected.traceback) texts.push(["traceback", selected.traceback]);
   else if (selected.tail && !texts.some(([, text]) => text)) texts.push(["last lines", selected.tail]);
-  const text = texts.filter(([, text]) => text).map(([name, text]) => `==> ${name} <==\n${text.replace(/\n?$/, "\n")}`).join("\n");
-  if (text) return html`<log-text .text=${text}></log-text>`;
-  const loading = STREAMS.some((stream) => !logs[stream]);
-  return html`<p class="empty">${loading ? "Loading…" : selected.state === "running" ? "No output yet." : "No output."}</p>`;
+  return texts.filter(([, text]) => text).map(([name, text]) => `==> ${name} <==\n${text.replace(/\n?$/, "\n")}`).join("\n");
+}
+
+function log(selected, put, data) {
+  const logs = logsOf(selected, data);
+  const text = logText(selected, logs);
+  const loadWhole = async () => {
+    await loadLogs(selected, put, data, { isWhole: true });
+    return logText(selected, logsOf(selected, data));
+  };
+  if (text) return html`<log-text .text=${text} .loadWhole=${loadWhole}></log-text>`;
+  if (logs.includes(undefined)) return html`<p class="empty">Loading…</p>`;
+  if (logs[0].origin === "tail") return html`<p class="empty">The log is unavailable: its worker is gone, or has deleted it.</p>`;
+  return html`<p class="empty">${selected.state === "running" ? "No output yet." : "No output."}</p>`;
 }
 
 const ORIGINS = { worker: "from the worker", store: "from the log archive", tail: "the worker is gone; showing the last lines, retained by the masters" };
 
 function logOrigin(logs) {
-  const known = STREAMS.map((stream) => logs[stream]).filter(Boolean);
-  const truncated = known.find((log) => log.skipped);
-  return [ORIGINS[known.find((log) => log.text)?.origin], truncated && `the last ${bytes(FIRST_BYTES)}`].filter(Boolean).join(", ");
+  const known = logs.filter(Boolean);
+  const truncated = known.some((log) => log.from);
+  return [ORIGINS[known.find((log) => log.text)?.origin], truncated && `the last ${bytes(FIRST_BYTES)}; a search loads the rest`].filter(Boolean).join(", ");
 }
 
 const others = (job, attempts, selected) => html`
@@ -86,6 +114,6 @@ const others = (job, attempts, selected) => html`
     <tbody>${attempts.map((attempt) => html`
       <tr data-row class=${attempt === selected ? "marked" : ""}><td><a href=${href({ job: job.id, attempt: task(attempt.attempt) })}
           aria-current=${attempt === selected ? "page" : nothing}>${task(attempt.attempt)}</a></td>
-        <td>${cause(attempt.state)}</td><td class="wide">${attempt.message}</td><td>${attempt.worker_id ?? attempt.worker ?? "gone"}</td>
+        <td>${cause(attempt.state)}</td><td class="wide"><div class="long">${attempt.message}</div></td><td>${attempt.worker_id ?? attempt.worker ?? "gone"}</td>
         <td class="number">${attempt.began_at ? clockTime(attempt.began_at) : ""}</td>
         <td class="number">${attempt.ended_at && attempt.began_at ? duration(seconds(attempt.began_at, attempt.ended_at)) : ""}</td></tr>`)}</tbody></table>`;

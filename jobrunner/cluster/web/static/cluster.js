@@ -4,7 +4,7 @@ import { html, nothing } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
 import { get, getCluster, post, Problem } from "./api.js";
 import { href } from "./address.js";
-import { bytes, count, digits, percent } from "./format.js";
+import { bytes, count, digits, many, percent } from "./format.js";
 import { confirm, section, time } from "./parts.js";
 import { waiting } from "./words.js";
 
@@ -33,12 +33,11 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, rou
   const commitIndex = Math.max(...masters.map((master) => master.commit_index));
   const waitingJobs = (live ?? []).filter((job) => waiting(job, now));
   const mayOperate = role === "operate";
-  const act = (path, question, button) => async () => {
-    const reason = question ? await confirm(question, button) : "";
-    if (reason === null) return;
-    await post(path, question ? { reason } : {});
+  const send = (path) => async (reason) => {
+    await post(path, { reason });
     reload();
   };
+  const act = (path, question, button, options) => () => confirm(question, button, send(path), options);
   return html`
     <h1>Cluster</h1>
     ${section("Workers", html`
@@ -56,9 +55,9 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, rou
             <td class="number">${worker.load ? digits(worker.load.load ?? 0) : "–"}</td>
             <td>${worker.host}</td><td><code>${worker.address}</code></td>
             ${mayOperate ? html`<td>${worker.state === "draining"
-              ? html`<button type="button" class="quiet" @click=${act(`workers/${worker.id}/resume`)}>Resume</button>`
+              ? html`<button type="button" class="quiet" @click=${() => send(`workers/${worker.id}/resume`)()}>Resume</button>`
               : worker.state === "lost" ? nothing : html`<button type="button" class="quiet" @click=${act(`workers/${worker.id}/drain`,
-                `Drain worker ${worker.id}? It will finish its ${worker.running} running attempts and receive no new ones.`, "Drain")}>Drain…</button>`}</td>` : nothing}</tr>`)}
+                `Drain worker ${worker.id}? It will finish ${many(worker.running, "running attempt")} and receive no new ones.`, "Drain")}>Drain…</button>`}</td>` : nothing}</tr>`)}
         </tbody></table>
       ${workers.length > shown ? html`<p><button type="button" class="quiet" @click=${() => put({ shown: shown + SHOWN_MAX })}>Show more of ${count(workers.length)} workers</button></p>` : nothing}`,
       count(workers.length))}
@@ -73,7 +72,7 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, rou
             <td class="number">${master.role === "down" ? "–" : count(Math.max(0, commitIndex - master.applied_index))}</td>
             <td class="number">${master.sync_ms ? `${digits(master.sync_ms)} ms` : "–"}</td><td><code>${master.address}</code></td>
             ${mayOperate ? html`<td>${master.role === "follower" ? html`<button type="button" class="quiet"
-              @click=${act(`masters/${master.id}/lead`, `Transfer leadership to master ${master.id}? Running tasks are not affected.`, "Transfer")}>Make leader…</button>` : nothing}</td>` : nothing}</tr>`)}
+              @click=${act(`masters/${master.id}/lead`, `Transfer leadership to master ${master.id}? Running tasks are not affected.`, "Transfer", { reason: "none" })}>Make leader…</button>` : nothing}</td>` : nothing}</tr>`)}
         </tbody></table>`, `${protocol}, epoch ${cluster.epoch}; of ${voters} masters, ${commit_quorum} commit a write and ${election_quorum} elect a leader`)}
     ${history?.length ? section("Event log", html`<ol class="history">${[...history].reverse().slice(0, SHOWN_MAX).map((event) => html`
       <li><span class="number">${time(event.at)}</span><span>${event.who} <strong>${event.what}</strong>${event.cause ? html`<small>${event.cause}</small>` : nothing}</span></li>`)}</ol>`,

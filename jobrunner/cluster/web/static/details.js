@@ -94,13 +94,16 @@ export function sizes(data, route, put) {
 
 export function partitions({ job }) {
   const { skew } = job;
-  if (!(skew?.partitions.length > 1)) return nothing;
-  const rows = skew.partitions.slice(0, BARS_MAX).map((skewed) => [`${skew.stage}/${skewed.partition}`, skewed.bytes, bytes(skewed.bytes), skewed.bytes >= 3 * skew.median_bytes]);
+  // Small partitions share a task. If all do, their sizes do not matter.
+  const isSpread = skew?.partitions.length > 1 && job.stages.find((stage) => stage.name === skew.stage)?.tasks !== 1;
+  if (!isSpread && !skew?.keys.length) return nothing;
+  const keys = bars(skew.keys.slice(0, BARS_MAX).map((hitter) => [html`<code>${hitter.key}</code>`, hitter.rows, count(hitter.rows)]));
+  if (!isSpread) return section("Keys with the most rows", keys, skew.stage);
+  const rows = skew.partitions.slice(0, BARS_MAX).map((skewed) => [`partition ${skewed.partition}`, skewed.bytes, bytes(skewed.bytes), skewed.bytes >= 3 * skew.median_bytes]);
   return section("Largest partitions", html`
     ${bars(rows, { line: skew.median_bytes, name: "the median" })}
-    ${skew.keys.length ? html`<h3>Keys with the most rows</h3>
-      ${bars(skew.keys.slice(0, BARS_MAX).map((hitter) => [html`<code>${hitter.key}</code>`, hitter.rows, count(hitter.rows)]))}` : nothing}`,
-    `line: the median, ${bytes(skew.median_bytes)}`);
+    ${skew.keys.length ? html`<h3>Keys with the most rows</h3>${keys}` : nothing}`,
+    `of ${skew.stage}; line: the median, ${bytes(skew.median_bytes)}`);
 }
 
 export function functions({ job }) {
@@ -151,7 +154,7 @@ const pairs = (rows) => html`<dl class="pairs">${rows.map(([name, value]) => htm
 // JSON.parse rounds larger numbers. `jobrunner status` shows them exactly.
 const counted = (value) => Number.isSafeInteger(value) ? count(value) : `about ${value.toExponential(6)}`;
 
-export function running({ job, running: attempts, allRunning }, now, put) {
+export function running({ job, running: attempts, allRunning, listedAt }, put) {
   if (!attempts?.length) return nothing;
   const shown = allRunning ? attempts : attempts.slice(0, BARS_MAX);
   return section("Running attempts", html`
@@ -159,7 +162,7 @@ export function running({ job, running: attempts, allRunning }, now, put) {
       <thead><tr><th>Attempt</th><th>Worker</th><th class="number">Started</th><th class="number">Duration</th></tr></thead>
       <tbody>${shown.map(({ attempt, worker_id: worker, began_at: began }) => html`
         <tr data-row><td><a href=${href({ job: job.id, attempt: task(attempt) })}>${task(attempt)}</a></td><td>${worker}</td>
-          <td class="number">${clock(Date.parse(began))}</td><td class="number">${duration(Math.max(0, now - Date.parse(began)) / 1000)}</td></tr>`)}
+          <td class="number">${clock(Date.parse(began))}</td><td class="number">${duration(Math.max(0, listedAt - Date.parse(began)) / 1000)}</td></tr>`)}
       </tbody></table>
     ${showAllButton(attempts, shown, "attempt", () => put({ allRunning: true }))}`, `${count(attempts.length)}, longest first`);
 }
@@ -172,7 +175,7 @@ export function unsuccessful({ job, attempts: all, dropped }) {
   return section("Unsuccessful attempts", html`
     <table class="rows"><thead><tr><th>Cause</th><th>Message</th><th>Attempts</th><th>First attempt</th></tr></thead>
       <tbody>${byOutcome(attempts).slice(0, SHOWN_MAX).map((group) => html`
-        <tr data-row><td>${cause(group.state)}</td><td class="wide">${group.message}</td><td>${attemptsOn(group.attempts)}</td>
+        <tr data-row><td>${cause(group.state)}</td><td class="wide"><div class="long">${group.message}</div></td><td>${attemptsOn(group.attempts)}</td>
           <td><a href=${href({ job: job.id, attempt: task(group.attempts[0].attempt) })}>${task(group.attempts[0].attempt)}</a></td></tr>`)}
       </tbody></table>`, note);
 }

@@ -46,6 +46,16 @@ export function head(route, { cluster }) {
     </header>`;
 }
 
+// A warning if too few masters are left to run jobs, or "".
+export function outage(cluster) {
+  if (!cluster) return "";
+  const { voters, commit_quorum, election_quorum } = cluster.consensus;
+  const up = cluster.masters.filter((master) => !["down", "learner"].includes(master.role)).length;
+  if (up >= (cluster.leader === null ? election_quorum : commit_quorum)) return "";
+  const share = 2 * up <= voters ? "A majority is down" : "Too many masters are down";
+  return `${share}: ${up} of ${voters} masters responded, so jobs wait. Restart the others; for local masters, run \`jobrunner cluster up\`.`;
+}
+
 function health(cluster) {
   const live = cluster.workers.filter((worker) => worker.state !== "lost");
   const slots = live.reduce((sum, worker) => sum + worker.slots, 0);

@@ -5,10 +5,10 @@ import { get, post, Problem } from "./api.js";
 import { href } from "./address.js";
 import { bytes, count, duration, many, range } from "./format.js";
 import { advice, counters, earlier, functions, output, partitions, phases, running, sizes, history, timeline, traffic, unsuccessful } from "./details.js";
-import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
+import { bar, command, confirm, copyable, facts, failedRecord, replayCommand, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
-import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, recordPlace, rerun, slowAttempts, task, waiting, written } from "./words.js";
+import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, slowAttempts, task, waiting, written } from "./words.js";
 
 const TASKS_MAX = 65536; // The timeline of a larger job is loaded on demand.
 const SLOW_SHOWN_MAX = 3;
@@ -23,8 +23,9 @@ export const title = (data) => data.job?.name ?? "job";
 
 export async function load(route, put, data) {
   const path = `jobs/${route.job}`;
-  const job = await get(path);
-  put({ job });
+  // Unlike the details, the running attempts are loaded each time. Otherwise finished ones would stay, and seem slow.
+  const [job, attempts] = await Promise.all([get(path), data.job?.finished_at ? [] : getRunning(path)]);
+  put({ job, running: job.finished_at ? [] : attempts, listedAt: Date.now() });
   const isLive = LIVE.has(job.state);
   if (data.loaded === job.version) return isLive ? data.show?.() : undefined; // Bars of running attempts grow.
   if (isLive && Date.now() < data.loadAt) return;
@@ -32,11 +33,11 @@ export async function load(route, put, data) {
   const fetchInto = (path, change) => get(path).then((page) => put(change(page)), ignoreMissing);
   const tasks = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
   const failed = fetchInto(`${path}/attempts?failed=true`, (page) => ({ attempts: page.attempts, dropped: page.dropped }));
-  const listed = Promise.all([failed, isLive ? loadRunning(path, put).catch(ignoreMissing) : put({ running: [] })]);
+  const rerun = job.error && fetchInto(`${path}/rerun`, (rerun) => ({ rerun }));
   const wanted = tasks <= TASKS_MAX || data.wanted;
-  const drawn = wanted ? loadTasks(route, put, data, job, listed) : null; // Users look at the timeline first.
+  const drawn = wanted ? loadTasks(route, put, data, job, failed) : null; // Users look at the timeline first.
   whenReady(() => {}); // Load uPlot while the requests are in flight.
-  await Promise.all([listed, drawn]);
+  await Promise.all([failed, rerun, drawn]);
   await Promise.all([
     fetchInto(`${path}/history`, (page) => ({ history: page.events, historyDropped: page.dropped })),
     data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (page) => ({ runs: page.jobs })),
@@ -46,21 +47,21 @@ export async function load(route, put, data) {
   put({ loaded: job.version, loadAt: Date.now() + Math.max(DETAILS_MS, BACKOFF * (Date.now() - began)) });
 }
 
-export const every = ({ job, loadAt = 0 }) => (LIVE.has(job?.state) ? Math.max(DETAILS_MS, loadAt - Date.now()) : null);
+export const every = ({ job }) => (LIVE.has(job?.state) ? DETAILS_MS : null);
 
 function ignoreMissing(problem) {
   if (!(problem instanceof Problem) || problem.status !== 404) throw problem;
 }
 
 // Attempts that are only queued on a worker have not begun.
-async function loadRunning(path, put) {
+async function getRunning(path) {
   const attempts = [];
   for (let after = ""; after !== null; ) {
     const page = await get(`${path}/attempts?running=true&after=${encodeURIComponent(after)}`);
     attempts.push(...page.attempts.filter((attempt) => attempt.began_at));
     after = page.next ?? null;
   }
-  put({ running: attempts.sort((a, b) => Date.parse(a.began_at) - Date.parse(b.began_at)) });
+  return attempts.sort((a, b) => Date.parse(a.began_at) - Date.parse(b.began_at));
 }
 
 // `data.show` redraws the tasks with the attempts known at that time.
@@ -91,26 +92,23 @@ export function view(data, route, { now, put, reload, role, user }) {
   const total = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
   const load = () => { put({ wanted: true, loaded: null, loadAt: 0 }); reload(); };
   return html`
-    ${heading(job, now, role === "operate" || (role === "submit" && user === job.user))}
+    ${heading(data, now, role === "operate" || (role === "submit" && user === job.user))}
     ${job.error ? failure(job, data) : nothing}
     ${flow(job, now)}
-    ${slow(data, now)}
+    ${slow(data)}
     ${stages(job)}
     ${advice(data, route)}
     ${total > TASKS_MAX && !data.wanted ? html`<p><button type="button" @click=${load}>
       Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, route, put)}
-    ${running(data, now, put)}
+    ${running(data, put)}
     <div class="columns">${functions(data)}${sizes(data, route, put)}${partitions(data)}${phases(data)}${traffic(data)}${earlier(data)}${counters(data)}</div>
     ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 
-function heading(job, now, mayKill) {
+function heading({ job, running: attempts }, now, mayKill) {
   const took = (job.finished_at ? Date.parse(job.finished_at) : now) - Date.parse(job.submitted_at);
-  const active = job.stages.reduce((sum, stage) => sum + stage.running, 0);
-  const kill = async () => {
-    const reason = await confirm(`Kill ${job.name}? This stops ${many(active, "attempt")} and discards the job's output.`, "Kill the job");
-    if (reason !== null) await post(`jobs/${job.id}/kill`, { reason });
-  };
+  const kill = () => confirm(`Kill ${job.name}? This stops ${many(attempts.length, "attempt")} and discards the job's output.`,
+    "Kill the job", (reason) => post(`jobs/${job.id}/kill`, { reason }));
   return html`
     <header class="title">
       <h1>${job.name}</h1>
@@ -123,24 +121,22 @@ function heading(job, now, mayKill) {
     </header>`;
 }
 
-function failure(job, { attempts = [] }) {
+function failure(job, { attempts = [], rerun }) {
   const { error } = job;
   const failed = attempts.find((attempt) => attempt.attempt === error.attempt);
   const group = failed && byOutcome(attempts).find((group) => group.attempts.includes(failed));
   const code = origin(error.traceback);
-  const again = job.command && rerun(job.command);
+  const replay = replayCommand(job, error.attempt);
   return html`
     <section class="failure" aria-labelledby="cause">
-      <h2 id="cause">${error.message}</h2>
+      <h2 id="cause" tabindex="0">${error.message}</h2>
       ${facts([
-        ["Record", error.input && html`${failed?.record ? html`<code class="record">${failed.record}</code>` : nothing}
-          <span>${recordPlace(error.input)}</span>`],
+        ["Record", failedRecord(error)],
         ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}
           <span>${fileName(code.file)} line ${code.line}${code.name ? `, in ${code.name}` : ""}</span>`],
-        ["Debug", error.attempt && html`${command(`jobrunner replay ${error.attempt} --pdb`)}
+        ["Debug", replay && html`${replay}
           <span>replays this attempt locally with the submitted code, and stops in the debugger at the failure</span>`],
-        ["Run again", again && html`${command(again.command)}
-          <span>after fixing the code or data. ${again.note} Run both commands in the directory that the job was submitted from</span>`],
+        ["Run again", rerun && runAgain(rerun)],
         ["Attempts", group && html`<span>${attemptsOn(group.attempts)} failed with this error</span>`],
       ])}
       ${error.traceback ? html`<details><summary>Traceback</summary><pre>${error.traceback}</pre></details>` : nothing}
@@ -148,8 +144,14 @@ function failure(job, { attempts = [] }) {
     </section>`;
 }
 
-function slow({ job, running: attempts = [] }, now) {
-  const found = slowAttempts(job, attempts, now);
+function runAgain({ command: text, resume_option: option }) {
+  if (text) return html`${command(text)}
+    <span>in the directory and environment that the job was submitted from${option ? ". It reuses finished tasks that are still valid" : ""}</span>`;
+  return html`<span>as you submitted it${option ? html`, and add <code>${option}</code> to reuse its finished tasks` : nothing}</span>`;
+}
+
+function slow({ job, running: attempts, listedAt }) {
+  const found = slowAttempts(job, attempts, listedAt);
   if (!found.length) return nothing;
   return html`<ul class="advice" aria-label="Slow tasks">${found.slice(0, SLOW_SHOWN_MAX).map(({ attempt, finding, detail }) => html`
     <li><strong>${finding}</strong> ${detail} <a href=${href({ job: job.id, attempt: task(attempt) })}>Log of ${task(attempt)}</a></li>`)}</ul>`;
@@ -181,7 +183,7 @@ function links(stage) {
 const volume = (rows, size) => html`${many(rows, "row")} <small>${bytes(size)}</small>`;
 
 const stages = (job) => html`
-  <table class="stages">
+  <div class="scroll"><table class="stages">
     <thead><tr><th>Stage</th><th>Progress</th><th class="number">Done</th><th class="number">Running</th>
       <th class="number">Failed</th><th class="number">Lost</th><th class="number">Median</th>
       <th class="number">Input</th><th class="number">Wrote</th></tr></thead>
@@ -197,4 +199,4 @@ const stages = (job) => html`
         <td class="number">${stage.input_rows ? volume(stage.input_rows, stage.input_bytes) : "–"}</td>
         <td class="number">${stage.label && stage.done ? volume(stage.rows, stage.bytes) : "–"}</td></tr>`)}
     </tbody>
-  </table>`;
+  </table></div>`;

@@ -24,10 +24,7 @@ export async function load(route, put, data) {
 async function page(route, limit, after) {
   const query = new URLSearchParams({ limit });
   if (route.state) for (const state of route.state === "running" ? ["running", "committing"] : [route.state]) query.append("state", state);
-  for (const word of (route.find ?? "").split(/\s+/).filter(Boolean)) {
-    if (word.startsWith("user:")) query.set("user", word.slice(5));
-    else query.set("name", word.includes("*") ? word : `*${word}*`);
-  }
+  if (route.find) query.set("search", route.find);
   if (after) query.set("after", after);
   return get(`jobs?${query}`);
 }
@@ -47,7 +44,7 @@ export function view(data, route, { now, put }) {
         ${[undefined, ...STATES].map((state) => html`
           <a href=${href({ ...route, state })} aria-current=${route.state === state ? "true" : nothing}>${state ?? "all"}</a>`)}
       </nav>
-      <input type="search" id="find" placeholder="Search by name, or user:etl" aria-label="Find jobs by name or user" .value=${route.find ?? ""}
+      <input type="search" id="find" placeholder="Name, id or user:etl" aria-label="Find jobs by name or user" .value=${route.find ?? ""}
         @change=${(event) => go(href({ ...route, find: event.target.value }), { replace: true })}>
     </div>
     ${data.jobs && !jobs.length ? empty(route) : nothing}

@@ -22,12 +22,9 @@ export async function load(route, put) {
 
 export function view({ locks, forced, next }, route, { role, reload }) {
   if (!locks) return nothing;
-  const release = (lock, holder) => async () => {
-    const reason = await confirm(`Force ${holder.owner} to release ${lock.name}? Its fencing token will become invalid.`, "Release");
-    if (reason === null) return;
-    await post("locks/release", { name: lock.name, token: holder.token, reason });
-    reload();
-  };
+  const release = (lock, holder) => () => confirm(
+    `Force ${holder.owner} to release ${lock.name}? Its fencing token will become invalid.`, "Release",
+    (reason) => post("locks/release", { name: lock.name, token: holder.token, reason }).then(() => { reload(); }), { reason: "required" });
   const owners = (lock) => lock.holders.length ? lock.holders : lock.delayed_by;
   return html`
     <h1>Locks</h1>

@@ -1,4 +1,5 @@
 // <log-text>: a searchable log viewer. It follows the end of the log unless the user has scrolled up.
+// `text` may be only the log's end. `loadWhole()` returns all of it.
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
 
@@ -32,7 +33,8 @@ class LogText extends HTMLElement {
       <pre tabindex="0" aria-label="Log">${this.#text}</pre>`, this);
   }
 
-  #next(pattern) {
+  async #next(pattern) {
+    this.text = await this.loadWhole();
     const matches = [...this.#text.matchAll(pattern)].filter((match) => match[0]);
     const match = matches.find((match) => match.index > this.#matchOffset) ?? matches[0];
     this.#note = match ? `${matches.indexOf(match) + 1} of ${matches.length}` : "not found";
@@ -51,9 +53,9 @@ class LogText extends HTMLElement {
     pre.scrollTop += range.getBoundingClientRect().top - pre.getBoundingClientRect().top - pre.clientHeight / 3;
   }
 
-  #save() {
+  async #save() {
     const link = document.createElement("a");
-    link.href = URL.createObjectURL(new Blob([this.#text], { type: "text/plain" }));
+    link.href = URL.createObjectURL(new Blob([await this.loadWhole()], { type: "text/plain" }));
     link.download = "log.txt";
     link.click();
     URL.revokeObjectURL(link.href);

@@ -2,6 +2,7 @@
 
 import { html, nothing, render, svg } from "./lit-html/lit-html.js";
 import { clock, fullTime, when } from "./format.js";
+import { recordPlace } from "./words.js";
 
 const SIGNS = {
   queued: svg`<circle cx="6" cy="6" r="4.5" stroke-dasharray="2 2"/>`,
@@ -36,6 +37,14 @@ export const section = (title, body, note = nothing) => html`
 export const facts = (rows) => html`<dl class="facts">${rows.filter(([, value]) => value).map(
   ([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
 
+// The record that an attempt failed on, and its place. `failure` is a job's error or an attempt.
+export const failedRecord = ({ record, input }) => (record || input) && html`
+  ${record ? html`<code class="record">${record}</code>` : nothing}${input ? html`<span>${recordPlace(input)}</span>` : nothing}`;
+
+// The command that replays an attempt, or null: the steps of a commit run no user code.
+export const replayCommand = (job, attempt) =>
+  (job.stages.some((stage) => stage.name === attempt?.split("/")[1]) ? command(`jobrunner replay ${attempt} --pdb`) : null);
+
 export const copyable = (text, label = "Copy") => html`
   <button class="quiet" type="button" @click=${(event) => copy(text, event.currentTarget)}>${label}</button>`;
 
@@ -57,22 +66,32 @@ async function copy(text, button) {
   setTimeout(() => delete button.dataset.done, 1500);
 }
 
-// Show a confirmation dialog. Returns the entered reason, or null if cancelled.
-export function confirm(question, button) {
+// Ask for confirmation, and call `action(reason)`. The dialog stays open until that succeeds, and shows its error.
+// `reason` is "optional", "required" or "none".
+export function confirm(question, button, action, { reason = "optional" } = {}) {
   const dialog = document.createElement("dialog");
-  render(html`<form method="dialog">
+  const submit = async (event) => {
+    event.preventDefault();
+    draw({ isBusy: true });
+    try {
+      await action(dialog.querySelector("input")?.value.trim());
+      dialog.close();
+    } catch (error) {
+      if (!dialog.open) throw error; // The page shows it instead.
+      draw({ error });
+    }
+  };
+  const draw = ({ isBusy, error }) => render(html`<form @submit=${submit}>
     <h2>${question}</h2>
-    <label>Reason (recorded in the history) <input name="reason" maxlength="200" autocomplete="off" autofocus></label>
+    ${reason === "none" ? nothing : html`<label>Reason (${reason}, recorded in the history)
+      <input name="reason" maxlength="200" autocomplete="off" autofocus ?required=${reason === "required"} pattern=".*\\S.*"></label>`}
+    ${error ? html`<p class="bad" role="alert">${error.message}</p>` : nothing}
     <p class="buttons">
-      <button type="button" @click=${() => dialog.close("")}>Cancel</button>
-      <button class="danger" value="yes">${button}</button>
+      <button type="button" @click=${() => dialog.close()}>${isBusy ? "Close" : "Cancel"}</button>
+      <button class="danger" ?disabled=${isBusy}>${button}</button>
     </p></form>`, dialog);
+  draw({});
+  dialog.onclose = () => dialog.remove();
   document.body.append(dialog);
   dialog.showModal();
-  return new Promise((resolve) => {
-    dialog.onclose = () => {
-      dialog.remove();
-      resolve(dialog.returnValue === "yes" ? dialog.querySelector("input").value.trim() : null);
-    };
-  });
 }

@@ -1,13 +1,10 @@
 // All attempts of a job as numeric columns, one row per attempt. Pure functions.
 
-import { taskOf } from "./words.js";
+import { LOST_ENDS, taskOf } from "./words.js";
 
 export const OUTCOMES = ["done", "running", "failed", "lost"];
 const [DONE, RUNNING, FAILED, LOST] = OUTCOMES.keys();
 const KIB = 1024;
-
-// "Lost" covers every end cause that is not the attempt's own failure.
-const LOST_ENDS = new Set(["lost_worker", "lost_input", "no_access", "preempted", "superseded", "operator"]);
 
 const TYPES = {
   state: Uint8Array, began_ms: Uint32Array, ran_ms: Uint32Array, worker: Uint16Array,

@@ -65,6 +65,9 @@ export const CAUSES = {
   no_access: "no access to a path", outcome_unknown: "outcome unknown",
 };
 
+// The ends of an attempt that are not its own failure.
+export const LOST_ENDS = new Set(["lost_worker", "lost_input", "no_access", "preempted", "superseded", "operator"]);
+
 export const cause = (state) => CAUSES[state] ?? state;
 
 // Group attempts by outcome: [{message, state, attempts}], most frequent first.
@@ -104,17 +107,6 @@ export function slowAttempts(job, running, now) {
     const finding = median === undefined && !speculative ? `Task ${name} is still running.` : `Task ${name} is slow.`;
     return [{ attempt: first.attempt, finding, detail: `It has run for ${duration(ran)} on worker ${first.worker_id}; ${usual}.${second}` }];
   });
-}
-
-// How to run a failed job again and reuse its finished tasks, as `add_resume_note` advises: {command, note}.
-export function rerun(command) {
-  if (/^jobrunner (streaming|mrjob) /.test(command)) return { command, note: "" }; // These have no --resume.
-  if (!command.startsWith("jobrunner ")) return { command, note: "Pass resume=True to reuse its finished tasks." };
-  if (command.endsWith("...")) return { command, note: "Add --resume to reuse its finished tasks." }; // It is truncated.
-  const words = command.match(/(?:'[^']*'|"'"|[^\s'])+/g); // As Python's shlex quotes them.
-  const end = words.includes("--") ? words.indexOf("--") : words.length;
-  const options = words.slice(0, end).filter((word) => word !== "--resume");
-  return { command: [...options, "--resume", ...words.slice(end)].join(" "), note: "It reuses finished tasks that are still valid." };
 }
 
 // Where a record starts. The offset is negative if the input format does not report offsets.

@@ -8,7 +8,7 @@ import pytest
 from jobrunner.cluster.web.access.authorization import ANONYMOUS, Authorizer, Caller
 from jobrunner.protocol.rpc.tokens import AccessRole, GrantKind, check_user
 from jobrunner.support.errors import Denied, SpecError
-from tests.support.fakes.web import NOW, SECRET, bearer, make_authorizer, token
+from tests.support.fakes.web import NOW, SECRET, bearer, make_authorizer, session, token
 
 
 def caller_of(
@@ -101,14 +101,21 @@ def test_token_expires_and_can_be_revoked() -> None:
         caller_of(bearer(token(expires_s=int(NOW))))
 
 
+def test_cookie_and_its_secret_count_only_together() -> None:
+    """Other ports of the host receive the cookie, and their owners may have a session of their own."""
+    cookie, other = token(GrantKind.COOKIE), token(GrantKind.COOKIE, user="eve")
+    for headers in ({}, session(other), {"jobrunner-session": cookie}, {"jobrunner-session": "é\udcff"}):
+        assert caller_of(headers, {"jobrunner": cookie}) == ANONYMOUS
+    assert caller_of(session(cookie), {}) == ANONYMOUS
+
+
 def test_cookie_is_not_valid_as_token_and_stale_cookie_is_anonymous() -> None:
     """A stale cookie must lead to the sign-in page, not to an error that persists until cookies are cleared."""
-    good, name = token(GrantKind.COOKIE), "jobrunner-251c504d"
-    assert caller_of({}, {name: good}).role == AccessRole.VIEW
-    assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == AccessRole.VIEW
-    for cookies in ({name: token()}, {name: SECRET}, {"jobrunner-other": good}, {name: "x"}):
-        assert caller_of({}, cookies) == ANONYMOUS
-    assert caller_of({}, {name: good}, make_authorizer({"grafana": 2})) == ANONYMOUS
+    good = token(GrantKind.COOKIE)
+    assert caller_of(session(good), {"old": "\udcff", "jobrunner": good}).role == AccessRole.VIEW
+    for wrong in (token(), SECRET, "x"):
+        assert caller_of(session(wrong), {"jobrunner": wrong}) == ANONYMOUS
+    assert caller_of(session(good), {"jobrunner": good}, make_authorizer({"grafana": 2})) == ANONYMOUS
 
 
 def test_user_names_are_validated() -> None:

@@ -88,16 +88,17 @@ def test_ticket_is_single_use() -> None:
             asked = {"role": "submit", "user": "ann@example.com"}
             ticket = (await visitor.ask("POST", "/tickets", asked, **bearer(SECRET)))[1]
             status, view, cookies = await visitor.ask("POST", "/login", ticket)
+            secret = {"jobrunner-session": view.pop("secret")}
             assert (status, view) == (200, asked)
-            cookie = cookies["jobrunner-251c504d"]
+            (cookie,) = cookies.values()
             assert (cookie["httponly"], cookie["samesite"], cookie["path"]) == (True, "Strict", "/")
             assert (cookie["max-age"], cookie["secure"]) == (str(COOKIE_TTL_S), "")
             sent = f"{cookie.key}={cookie.coded_value}"
-            assert (await visitor.ask("GET", "/x", Cookie=sent))[1] == "SUBMIT ann@example.com"
-            assert (await visitor.ask("GET", "/login", Cookie=sent))[1] == asked
-            assert (await visitor.ask("GET", "/login"))[1] == {"role": "none", "user": ""}
+            assert (await visitor.ask("GET", "/x", Cookie=sent, **secret))[1] == "SUBMIT ann@example.com"
+            assert (await visitor.ask("GET", "/login", Cookie=sent, **secret))[1] == asked
+            assert (await visitor.ask("GET", "/login", Cookie=sent))[1] == {"role": "none", "user": ""}
             assert (await visitor.ask("POST", "/login", ticket))[0] == 403
-            gone = (await visitor.ask("DELETE", "/login", Cookie=sent))[2]["jobrunner-251c504d"]
+            gone = (await visitor.ask("DELETE", "/login", Cookie=sent))[2][cookie.key]
             assert (gone.value, gone["max-age"]) == ("", "0")
 
     run(main)
@@ -107,10 +108,10 @@ def test_cookie_does_not_outlive_token() -> None:
     async def main() -> None:
         async with visiting() as visitor:
             given = {"token": token(expires_s=int(NOW) + 100)}
-            cookie = (await visitor.ask("POST", "/login", given, Origin="https://jobs.example.com"))[2]
-            assert cookie["__Host-jobrunner-251c504d"]["max-age"] == "100"
+            (cookie,) = (await visitor.ask("POST", "/login", given, Origin="https://jobs.example.com"))[2].values()
+            assert cookie["max-age"] == "100"
             # A proxy terminates TLS.
-            assert cookie["__Host-jobrunner-251c504d"]["secure"]
+            assert cookie["secure"] and cookie.key.startswith("__Host-jobrunner-251c504d")
             assert (await visitor.ask("POST", "/login", {"token": SECRET}))[1]["role"] == "operate"
             for wrong in ({"token": "x"}, {"ticket": "x"}, {}, {"token": token(GrantKind.COOKIE)}):
                 assert (await visitor.ask("POST", "/login", wrong))[0] == 403, wrong

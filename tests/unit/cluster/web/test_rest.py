@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
+from urllib.parse import quote
 
 import msgspec
 import pytest
@@ -67,10 +68,21 @@ def test_lists_return_pagination_cursor() -> None:
     assert ask("/api/v1/jobs?limit=1&state=running&state=failed", with_job())[1]["next"] is None
 
 
+@pytest.mark.parametrize(
+    ("search", "count"),
+    [("SALES night", 1), ("other night", 0), ("night other", 0), ("n*y [eu]", 1), ("user:ann sales", 1), ("user:an", 0),
+     (JOB[:8], 1), ("j-7", 0)],
+)  # fmt: skip
+def test_search_needs_every_word_in_any_case(search: str, count: int) -> None:
+    job = msgspec.structs.replace(status_of(JobState.RUNNING), name="Nightly sales [EU]", user="Ann")
+    source = FakeSource(FakeMasters(jobs={JOB: job}))
+    assert len(ask(f"/api/v1/jobs?search={quote(search)}", source)[1]["jobs"]) == count
+
+
 def test_errors_have_status_kind_and_detail() -> None:
     """Programs check `kind`; users read `detail`."""
     status, problem = ask("/api/v1/jobs/j-0", with_job())
-    assert (status, problem["kind"]) == (400, "SpecError")
+    assert (status, problem["kind"]) == (400, "SpecError") and "whole job id" in problem["detail"]
     assert ask(f"/api/v1/jobs/{JOB}")[1] == {
         "title": "Not Found", "status": 404, "detail": f"no job {JOB}", "kind": "UnknownJob",
     }  # fmt: skip

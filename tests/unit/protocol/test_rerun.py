@@ -1,0 +1,49 @@
+"""The command that runs a job again does what the original did, or is not offered."""
+
+import shlex
+
+import pytest
+
+from jobrunner.protocol.rerun import Rerun, rerun_of
+from jobrunner.protocol.secret_masking import mask_command
+from jobrunner.support.encoding.terminal import escape_controls
+
+RUN = ["jobrunner", "run", "job.py"]
+
+
+@pytest.mark.parametrize(
+    ("given", "offered"),
+    [
+        ("run a.py 'my  books' --param group_key=land", "run a.py 'my  books' --param group_key=land --resume"),
+        ("submit a.py --resume in", "submit a.py --resume in"),
+        ("run a.py -- --limit --resume", "run a.py --resume -- --limit --resume"),
+        ("run a.py ../in --limit 100", "run a.py ../in --limit 100"),
+        ("run a.py in --limit=100", "run a.py in --limit=100"),
+        ("streaming -mapper cat", "streaming -mapper cat"),
+    ],
+)
+def test_command_resumes_if_it_can(given: str, offered: str) -> None:
+    command = mask_command(["jobrunner", *shlex.split(given)])
+    assert rerun_of(command, ["/in"]).command == f"jobrunner {offered}"
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["--param", "password=x"], ["--param", "ids=" + "1," * 150, "in"], ["--param", "text=" + "a b" * 99, "in"],
+     [f"logs/2026-12-day-{day}.txt" for day in range(60)], ["a b" * 400], ["--param", "separator=\x1f"],
+     ["--param", "separator=\t"], ["-"], ["--input=-"], ["/dev/stdin"], ["--config", "/dev/fd/63"],
+     ["--file", "/proc/self/fd/11"]],
+)  # fmt: skip
+def test_command_that_would_differ_is_not_offered(words: list[str]) -> None:
+    submitted = mask_command([*RUN, *words])
+    for command in (submitted, escape_controls(submitted)):
+        assert rerun_of(command, []) == Rerun(None, "--resume")
+
+
+def test_job_whose_code_names_a_pipe_has_no_command() -> None:
+    assert rerun_of(shlex.join(RUN), ["<stdin>"]).command is None
+
+
+@pytest.mark.parametrize("command", ["", "python etl.py", "python etl.py ..."])
+def test_program_has_no_command(command: str) -> None:
+    assert rerun_of(command, []) == Rerun(None, "resume=True")
