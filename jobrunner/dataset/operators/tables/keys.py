@@ -22,6 +22,7 @@ from jobrunner.data.columns.arrow import (
     array_of,
     binary_contents,
     binary_scalar,
+    number_column,
     numbers_of,
     numpy_type,
     offsets_of,
@@ -34,17 +35,17 @@ from jobrunner.data.columns.types import is_list, value_type
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.operators.keys import as_shuffle_key
 from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS, concatenated, flattened, select_columns, take
+from jobrunner.dataset.operators.tables.numbering import number_values
 from jobrunner.dataset.operators.tables.packing import with_nulls
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
-from jobrunner.engine.shuffle.kernels.sorting import first_words
+from jobrunner.engine.shuffle.kernels.sorting import sort_order as byte_order
 from jobrunner.support.system.imports import pc
 
 # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
 _CODES_MAX = 1 << 32
 
 _INT64_MAX = (1 << 63) - 1
-_PREFIX_SORT_ROWS_MIN = 1_000
 _FIXED_WIDTH_MAX = 40  # In bytes. That is enough for three encoded numbers or times.
 
 # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
@@ -265,24 +266,16 @@ def _fixed_width_codes(column: pa.Array) -> Codes | None:
 
 
 def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
-    encoded = pc.dictionary_encode(column, null_encoding="encode")
-    numbers = numbers_of(encoded.indices).astype(np.int64)
-    limit = len(encoded.dictionary)
+    numbers, first_rows = number_values(column)
+    limit = len(first_rows)
     if not is_ordered:
         return Codes(numbers, limit)
+    values = column.take(number_column(first_rows))
+    is_text = values.type in BYTE_STRINGS and not values.null_count
+    order = byte_order(values) if is_text else numbers_of(pc.sort_indices(values))
     rank_of_entry = np.empty(limit, np.int64)
-    rank_of_entry[_order_of_distinct(encoded.dictionary)] = np.arange(limit)
+    rank_of_entry[order] = np.arange(limit)
     return Codes(rank_of_entry[numbers], limit)
-
-
-def _order_of_distinct(values: pa.Array) -> Integers:
-    """Return the indices that sort distinct values. Text that differs within 8 bytes, as ids do, sorts as integers."""
-    if values.type in BYTE_STRINGS and len(values) > _PREFIX_SORT_ROWS_MIN and not values.null_count:
-        prefixes = first_words(values)
-        order = np.argsort(prefixes)
-        if np.diff(prefixes[order]).all():
-            return order
-    return numbers_of(pc.sort_indices(values))
 
 
 def _dense_codes(numbers: Integers, order: Integers) -> Codes:

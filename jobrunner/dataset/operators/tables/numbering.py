@@ -1,0 +1,85 @@
+"""Numbering the distinct values of a column, in the order of their first rows.
+
+Arrow's hash table copies each distinct value, and copies all of them again whenever it grows. With millions of long
+texts, most of its time goes to the kernel, which must clear that new memory. Sorting their hashes needs a few integers
+for each row instead.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import Integers, Mask, number_column, numbers_of
+from jobrunner.dataset.expressions.arrays import is_true
+from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS
+from jobrunner.engine.shuffle.kernels.partition import hash_column
+from jobrunner.engine.shuffle.kernels.sorting import has_repeated_keys
+from jobrunner.support.system.imports import pc
+
+# Rows are hashed and compared in slices of this size, so that temporary arrays stay in the CPU cache.
+_SLICE_ROWS = 1 << 14
+
+
+class Numbering(NamedTuple):
+    """A column's distinct values, and for each row the index of its value among them."""
+
+    numbers: Integers
+    first_rows: Integers  # The row in which each value first occurs, ascending.
+
+
+def number_values(column: pa.Array) -> Numbering:
+    """Return the same numbers as Arrow's `dictionary_encode`, with null as a value."""
+    is_text = column.type in BYTE_STRINGS and not column.null_count
+    if not is_text or len(column) < _SLICE_ROWS or has_repeated_keys(column):
+        return _number_with_arrow(column)
+
+    rows = np.arange(len(column))
+    first_equal = _first_row_with_same_hash(column)
+
+    # Different values can share a hash. Few rows differ from the first with their hash, so Arrow numbers those.
+    repeats = np.flatnonzero(first_equal != rows)
+    collided = repeats[~_are_equal(column, repeats, first_equal[repeats])]
+    among_collided = _number_with_arrow(column.take(number_column(collided)))
+    first_equal[collided] = collided[among_collided.first_rows[among_collided.numbers]]
+
+    is_first = first_equal == rows
+    number_of_first = np.cumsum(is_first) - 1
+    return Numbering(number_of_first[first_equal], np.flatnonzero(is_first))
+
+
+def _number_with_arrow(column: pa.Array) -> Numbering:
+    encoded = pc.dictionary_encode(column, null_encoding="encode")
+    numbers = numbers_of(encoded.indices).astype(np.int64)
+    first_rows = np.empty(len(encoded.dictionary), np.int64)
+    # Of several assignments to one index, the last one stays.
+    first_rows[numbers[::-1]] = np.arange(len(column))[::-1]
+    return Numbering(numbers, first_rows)
+
+
+def _first_row_with_same_hash(column: pa.Array) -> Integers:
+    starts = range(0, len(column), _SLICE_ROWS)
+    packed = np.concatenate([hash_column(column.slice(start, _SLICE_ROWS)) for start in starts]).view(np.int64)
+
+    # With the row number in the low bits, a plain sort of integers puts each hash's first row before its others.
+    row_bits = len(column).bit_length()
+    packed <<= row_bits
+    packed |= np.arange(len(column))
+    packed.sort()
+    hashes = packed >> row_bits
+    rows = packed & ((1 << row_bits) - 1)
+
+    run_starts = np.flatnonzero(np.append(True, hashes[1:] != hashes[:-1]))
+    first_rows = np.empty_like(rows)
+    first_rows[rows] = np.repeat(rows[run_starts], np.diff(run_starts, append=len(rows)))
+    return first_rows
+
+
+def _are_equal(column: pa.Array, left_rows: Integers, right_rows: Integers) -> Mask:
+    are_equal = np.empty(len(left_rows), np.bool_)
+    for start in range(0, len(left_rows), _SLICE_ROWS):
+        some = slice(start, start + _SLICE_ROWS)
+        left = column.take(number_column(left_rows[some]))
+        right = column.take(number_column(right_rows[some]))
+        are_equal[some] = is_true(pc.equal(left, right))
+    return are_equal
