@@ -58,6 +58,9 @@ logger = logging.getLogger(__name__)
 
 _CLUSTER_ONLY_OPTIONS = ("resume", "checkpoint")
 
+# Just below the most to which glibc raises its threshold. See M_MMAP_THRESHOLD in mallopt(3).
+_REUSED_BLOCK_BYTES_MAX = 31 << 20
+
 
 class LocalTasks(ABC):
     """The tasks of a job in this process.
@@ -148,6 +151,9 @@ class LocalExecution(LocalTasks):
     def run(self, plan: JobPlan) -> None:
         # The classes of an earlier job would change how rows are pickled.
         register_classes(self._classes)
+        # glibc returns each large block to the kernel, which must clear it again for the next array. Once it has freed
+        # a block, it keeps those up to that size for reuse. This one's pages are never touched, so it costs nothing.
+        bytes(_REUSED_BLOCK_BYTES_MAX)
         with self._attempts(plan) as attempts, new_slot():
             self._run_stages(attempts.run, attempts, plan)
 

@@ -39,8 +39,8 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 # One CPU processes this much in about the time that a cluster takes to start.
 SMALL_BYTES_MAX = 32 << 20
 
-# One CPU processes this much in about the time that a running cluster adds to a job.
-_JOB_OVERHEAD_BYTES = 6 << 20
+# One CPU processes this much in about the time that a running cluster adds to a job, whose slots start cold.
+_JOB_OVERHEAD_BYTES = 24 << 20
 
 # A join, a grouping or a sort of columns costs as much as reading this fraction of their size as text.
 _KEYED_STEP_COST = 1 / 3

@@ -21,6 +21,8 @@ _BLAS_SPIN_LOG2_CYCLES = "22"
 # If an import creates more objects, they go straight to the oldest GC generation.
 _PROMOTED_OBJECTS_MIN = 2_000
 
+_was_frozen = False
+
 
 @contextmanager
 def fast_imports() -> Iterator[None]:
@@ -34,13 +36,20 @@ def fast_imports() -> Iterator[None]:
         with gc_paused(freezes=False):
             young_objects = gc.get_count()[0]
             yield
-            if gc.get_count()[0] - young_objects > _PROMOTED_OBJECTS_MIN and not gc.get_freeze_count():
+            if gc.get_count()[0] - young_objects > _PROMOTED_OBJECTS_MIN and not _has_frozen_objects():
                 # Together, these calls move all objects to the oldest generation without visiting them.
                 gc.freeze()
                 gc.unfreeze()
     finally:
         if shortens_spin:
             os.unsetenv(_BLAS_SPIN)
+
+
+def _has_frozen_objects() -> bool:
+    # Counting walks every frozen object, so a process that has some is not asked again.
+    global _was_frozen
+    _was_frozen = _was_frozen or gc.get_freeze_count() > 0
+    return _was_frozen
 
 
 class LazyModule:
