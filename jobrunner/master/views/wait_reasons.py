@@ -67,7 +67,9 @@ def wait_reason(
 
     since_ms = job.history.latest_ms
     if not state.sessions.live:
-        return WaitReason("a worker: none is live", since_ms)
+        # Each local run begins this way, so it must not sound like a fault.
+        reason = "a worker: none is live" if state.sessions.lost else "the first worker to start"
+        return WaitReason(reason, since_ms)
     if state.sessions.are_all_draining() and not any(stage.running for stage in job.all_stages()):
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:

@@ -206,7 +206,7 @@ def test_job_waits_without_workers_and_runs_once_one_has_access() -> None:
     cluster.begin(access_timeout_ms=0)
     for _ in range(20):
         cluster.step()
-    assert cluster.status.waiting_for == "a worker: none is live"
+    assert cluster.status.waiting_for == "the first worker to start"
     cluster.start(0)
     assert cluster.to_end().state is JobState.COMMITTED
 

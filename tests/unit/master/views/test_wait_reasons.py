@@ -41,10 +41,12 @@ def fail_commit_task(cluster: FakeCluster, message: str) -> None:  # noqa: F811
 def test_reason_reports_missing_workers(cluster: FakeCluster) -> None:  # noqa: F811
     """The job would otherwise just look slow."""
     cluster.submit()
-    assert reason(cluster) == WaitReason("a worker: none is live", 1000)
+    assert reason(cluster) == WaitReason("the first worker to start", 1000)
     session = cluster.register(0)
     cluster.propose(DrainWorkers([session], True, ""))
     assert reason(cluster) == WaitReason("a worker: all are draining", 1000)
+    cluster.propose(EndSession(session, "gone"))
+    assert reason(cluster) == WaitReason("a worker: none is live", 1000)
 
 
 def test_reason_reports_setup_failure(cluster: FakeCluster) -> None:  # noqa: F811
