@@ -10,7 +10,6 @@ import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import hypothesis
 import pytest
@@ -44,7 +43,6 @@ _STORE_LIBRARIES = (
     "sqlalchemy.orm",
 )
 # The tests in these directories run thousands of tiny inline tasks.
-_MOSTLY_INLINE = [Path(__file__).parent / name for name in ("unit/dataset", "contract", "integration/inline")]
 
 _DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "uv")  # In the user's cache directory.
 
@@ -211,21 +209,6 @@ def pytest_runtest_teardown() -> None:
     """Stop the cluster that a test's `Job.run` has kept, whose threads and processes the next test would see."""
     if idle := sys.modules.get("jobrunner.cluster.idle_cluster"):
         idle.cluster_cache.stop()
-
-
-@pytest.fixture(autouse=True)
-def _compare_state_once(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Let an inline run look for changed objects at its end, as large jobs do, instead of after each task.
-
-    This saves a seventh of the time of tests with tiny tasks. Their extended cases still look after each task.
-    """
-    is_mostly_inline = any(map(request.path.is_relative_to, _MOSTLY_INLINE))
-    if not is_mostly_inline or request.node.get_closest_marker("extended"):
-        yield
-        return
-
-    with mock.patch("jobrunner.engine.shipping.packing.isolation._COMPARED_BYTES_MAX", -1):
-        yield
 
 
 @pytest.fixture(scope="session")
