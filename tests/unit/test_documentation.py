@@ -93,6 +93,26 @@ def test_index_lists_every_file(directory: str, pattern: str) -> None:
     assert [file.name for file in (ROOT / directory).glob(pattern) if f"]({file.name})" not in index] == []
 
 
+def test_findings_are_those_that_the_code_cites() -> None:
+    files = [*(ROOT / "jobrunner").rglob("*.py"), ROOT / "benchmarks/README.md"]
+    cited = {name for file in files for name in re.findall(r"findings/(\w+\.sh)", file.read_text())}
+    assert cited == {script.name for script in (ROOT / "findings").glob("*.sh")}
+
+
+def test_architecture_names_the_packages_of_the_tree() -> None:
+    layers = (ROOT / "docs/architecture.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
+    named = {}
+    for packages, parts in re.findall(r"^\| (`.*?`) \|.*\|(.*)\|$", layers, re.MULTILINE):
+        for name in re.findall(r"`(\w+)`", packages):
+            named[name] = set(re.findall(r"`(\w+)`", parts))
+
+    def packages_in(directory: Path) -> set[str]:
+        return {file.parent.name for file in directory.glob("*/__init__.py")}
+
+    package = ROOT / "jobrunner"
+    assert named == {name: packages_in(package / name) for name in packages_in(package)}
+
+
 def shell_lines() -> list[tuple[Path, str]]:
     return [
         (page, line)

@@ -35,7 +35,7 @@ from jobrunner.support.spec.plan_values import InputFile
 _TIMESTAMPS = (OrcTypeKind.TIMESTAMP, OrcTypeKind.TIMESTAMP_INSTANT)
 _INTEGER_BITS: dict[int, int] = {OrcTypeKind.SHORT: 16, OrcTypeKind.INT: 32}
 
-# pyarrow's nanoseconds span the years 1677 to 2262.
+# pyarrow's nanoseconds span the years 1677 to 2262. See findings/spark_timestamps_after_2262.sh.
 _ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000
 
 _UNCERTAIN_HELP = "Orc(uncertain_times='read') reads what is stored, Orc(columns=...) omits columns"
@@ -285,6 +285,7 @@ class _StripeDecoder:
             types = {"timestamp_ntz": pa.timestamp("us"), "time": pa.time64("ns"), "interval": pa.duration("us")}
             name, _, _ = kind.spark_type.replace("(", " ").partition(" ")
             return array.view(types.get(name, array.type))
+        # Readers disagree about such a value. See findings/pyorc_numbers_too_large.sh.
         if _overflows(kind):
             raise _UnreadableValueError(
                 f"has values that do not fit its type, {array.type}: write the file again with a wider one"
@@ -338,6 +339,7 @@ class _StripeDecoder:
             offset = datetime.fromtimestamp(0, self._writer_zone()).utcoffset() or timedelta()
             epoch = offset // timedelta(microseconds=1)
         # Writers round the seconds towards zero, so they store 0.5 s before the epoch like 0.5 s after it.
+        # See findings/pyorc_last_second_of_1969.sh.
         if ((numbers >= epoch + 1_000) & (numbers < epoch + 1_000_000)).any():
             reason = (
                 "has a timestamp in the last second of 1969 or the first of 1970 (UTC), which ORC cannot tell apart"

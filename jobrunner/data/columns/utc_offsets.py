@@ -1,7 +1,7 @@
 """The offsets of time zones, for vectors of seconds since 1970.
 
 The rules are those of Python's `zoneinfo`, so that a timestamp has the same local time here as in a Python row. Arrow's
-own functions ignore daylight saving time after 2037.
+own functions ignore daylight saving time after 2037: see findings/arrow_summer_time_ends_in_2037.sh.
 """
 
 from collections.abc import Callable

@@ -175,6 +175,7 @@ class RemoteTree:
             entries = [self.filesystem.info(entry["name"]) if entry["type"] == "link" else entry for entry in visible]
         for entry in entries:
             # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.
+            # See findings/fsspec_ftp_links_cut_short.sh.
             if entry["type"] not in ("file", "directory") or entry.get("unix.mode", "").startswith("l"):
                 fix = "if it is a link, name its target"
                 raise OSError(f"the server does not report the size of {entry['name']}: {fix}")

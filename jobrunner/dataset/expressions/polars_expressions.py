@@ -38,6 +38,7 @@ _SHOWN_CHARS_MAX = 300
 
 # Polars calls these separable, at least inside a list or a struct. The keys are patterns for the JSON form, in which
 # the user's own text cannot match, because its quotes are escaped.
+# See findings/polars_separable_dates_depend_on_batch.sh.
 _REFUSED = {
     r'"format":null': 'Polars would guess the format again for each batch; pass one, as in to_date("%Y-%m-%d")',
     r'"(Sample|Random)":.{0,200}?"seed":null|"method":"Random"[^}]*},"seed":null': (

@@ -336,6 +336,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
         with contextlib.suppress(ImportError):
             import_module(name)
     # Build the column from a numpy array, because pyarrow tries to import pandas when it is given a list.
+    # See findings/arrow_imports_pandas.sh.
     numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
     jobrunner.data.columns.arrow.aggregate("sum", *table.columns)

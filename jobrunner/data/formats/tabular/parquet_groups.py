@@ -235,6 +235,7 @@ def with_row_count(batches: Iterable[pa.RecordBatch], recorded_rows: int) -> Ite
     """Yield the batches, and raise ArrowInvalid unless they have as many rows as the file's metadata records.
 
     pyarrow's `iter_batches` may stop without an error if damage has made a column too short.
+    See findings/arrow_parquet_batches_stop_early.sh.
     """
     rows = 0
     for batch in batches:

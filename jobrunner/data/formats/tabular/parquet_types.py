@@ -85,6 +85,7 @@ _last_types_cache: list[tuple[object, ParquetTypes]] = []
 def types_of(source: pq.ParquetFile) -> ParquetTypes:
     """Return a file's types. The previous result is reused if the columns are the same, which is much faster."""
     # ParquetSchema.equals ignores struct and list names, so compare reprs, without the memory address in line one.
+    # See findings/pyarrow_schema_equals_ignores_names.sh.
     columns = (repr(source.schema).partition("\n")[2], source.metadata.metadata)
     for last_columns, types in _last_types_cache:
         if last_columns == columns:
