@@ -123,7 +123,6 @@ nav:
           - reference/deploy.md
           - reference/ray.md
           - reference/configuration.md
-          - reference/platforms.md
           - reference/scale.md
           - reference/sharing.md
           - reference/web.md

@@ -8,12 +8,14 @@ or as a sixteenth of their work if that is more. The path is the sum of those ti
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from statistics import median
 from typing import TYPE_CHECKING
 
 from benchmarks.cluster.lopsided_jobs import QUERIES, generate, prepare, run
-from benchmarks.runner.definition import Benchmark, BenchmarkError, Figures, Side, Trial
+from benchmarks.runner.definition import Benchmark, BenchmarkError, Figures, Samples, Side, Table, Trial
 
 if TYPE_CHECKING:
     import jobrunner as jr
@@ -102,6 +104,20 @@ def answer(trial: Trial) -> object:
     return found
 
 
+def tabulate(samples: Samples, sides: Sequence[str]) -> list[Table]:
+    """Return the totals of all jobs. The record has each job's figures."""
+
+    def total(side: str, figure: str) -> float:
+        return sum(median(row[side]) for label, row in samples.items() if label.endswith(figure))
+
+    rows = [["All jobs together", "Work, s", "Critical paths, s", "Speed-up at best"]]
+    for side in sides:
+        work_s = total(side, "all work, s")
+        path_s = total(side, "critical path, s")
+        rows.append([side, f"{work_s:.1f}", f"{path_s:.1f}", f"{work_s / path_s:.1f}"])
+    return [rows]
+
+
 BENCHMARK = Benchmark(
     workloads=list(QUERIES),
     sides=[Side("jobrunner", with_jobrunner)],
@@ -111,4 +127,5 @@ BENCHMARK = Benchmark(
     rounds=1,
     generate=generate,
     answer=answer,
+    tabulate=tabulate,
 )

@@ -19,13 +19,25 @@ def full_tables(samples: Samples, sides: Sequence[str]) -> list[Table]:
 
 
 def short_table(samples: Samples, sides: Sequence[str]) -> Table:
-    """Return what a killed driver costs, for the README."""
-    rows = [["System", "A reader sees", "Calls repeated", "Calls repeated, without a shuffle"]]
+    """Return what a killed driver costs, in plain words for the README."""
+    rows = [["System", "The old output is", "Work done twice"]]
     for side in sides:
-        view = _view_cell(samples, side=side, fault="driver-late")
-        repeats = [_repeat_cell(samples, side=side, fault=fault) for fault in ("driver-late", "map-only")]
-        rows.append([side, view, *repeats])
+        outcomes = _outcomes(samples, side=side, fault="driver-late")
+        fate = _alternatives([_fate_of_old_output(outcome.after_fault) for outcome in outcomes])
+        rows.append([side, fate, _repeat_cell(samples, side=side, fault="driver-late")])
     return rows
+
+
+def _fate_of_old_output(view: View) -> str:
+    if view == OLD_OUTPUT:
+        return "intact"
+    if view == NEW_OUTPUT:
+        return "replaced, as the job finished"
+    if view.unreadable:
+        return "unreadable"
+    if view.old:
+        return "mixed with new rows"
+    return "gone, and the new one incomplete" if view.new else "gone"
 
 
 def _outcomes(samples: Samples, *, side: str, fault: str) -> list[Outcome]:

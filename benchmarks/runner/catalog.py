@@ -6,6 +6,8 @@ from benchmarks.runner.definition import Benchmark
 
 MODULES = {
     "faults": "benchmarks.faults.systems",
+    "sweep": "benchmarks.sweep.large",
+    "sweep-small": "benchmarks.sweep.small",
     "wordcount": "benchmarks.jobs.wordcount",
     "sort": "benchmarks.jobs.sort",
     "everyday": "benchmarks.jobs.everyday",

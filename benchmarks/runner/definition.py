@@ -76,3 +76,4 @@ class Benchmark(NamedTuple):
     packages: Sequence[str] = ()  # Further ones for jobrunner's side, as NAME==VERSION.
     supervise: Callable[[Side, Trial, Launch], Figures] | None = None  # Runs a trial, in place of one timed process.
     tabulate: Callable[[Samples, Sequence[str]], list[Table]] | None = None  # Replaces the table of medians and ratios.
+    published_rows: int | None = None  # A page shows only the first rows of each table. The record has all.

@@ -10,7 +10,7 @@ from benchmarks.runner.chart import draw_chart
 from benchmarks.runner.definition import ROOT, Table
 from benchmarks.runner.records import Record, load_records
 
-PAGES = (ROOT / "benchmarks/README.md", ROOT / "docs/reference/scale.md")
+PAGE = ROOT / "benchmarks/README.md"
 CHART = ROOT / "docs/_images/speed.svg"
 TABLE = re.compile(r"<!-- record: (?P<name>[\w-]+) -->\n.*?<!-- end -->", re.DOTALL)
 README = ROOT / "README.md"
@@ -26,10 +26,11 @@ def generated_files() -> dict[Path, str]:
 
     def table(match: re.Match[str]) -> str:
         name = match["name"]
-        text = report(name, records[name]) if name in records else "Not recorded yet."
+        rows_max = benchmark_named(name).published_rows
+        text = report(name, records[name], rows_max) if name in records else "Not recorded yet."
         return f"<!-- record: {name} -->\n\n{text}\n\n<!-- end -->"
 
-    files = {page: TABLE.sub(table, page.read_text()) for page in PAGES}
+    files = {PAGE: TABLE.sub(table, PAGE.read_text())}
     files[CHART] = draw_chart(records)
     if "faults" in records:
         files[README] = _SUMMARY.sub(f"\n{_summary(records['faults'])}\n\n", README.read_text())
@@ -41,10 +42,11 @@ def _summary(record: Record) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
 
 
-def report(name: str, record: Record) -> str:
-    """Return a record as Markdown tables, with a caption."""
+def report(name: str, record: Record, rows_max: int | None = None) -> str:
+    """Return a record as Markdown tables of at most `rows_max` rows, with a caption."""
     tabulate = benchmark_named(name).tabulate
     tables = tabulate(record.samples, list(record.sides)) if tabulate else [_medians_and_ratios(record)]
+    tables = [[header, *rows[:rows_max]] for header, *rows in tables]
     rounds = f"{record.rounds} rounds" if tabulate else f"medians of {record.rounds} rounds"
     caption = _caption(name, record, "one round" if record.rounds == 1 else rounds)
     return "\n\n".join([*map(_aligned, tables), caption])
@@ -104,7 +106,5 @@ def _aligned(rows: Table) -> str:
 
 def _caption(name: str, record: Record, rounds: str) -> str:
     machine = record.machine
-    return (
-        f"`python -m benchmarks run {name}`: {rounds} at commit {record.commit}, on {record.date}, "
-        f"with {machine.cpus} CPUs ({machine.processor}) and {machine.memory_gib} GiB."
-    )
+    hardware = f"{machine.cpus} CPUs ({machine.processor}) and {machine.memory_gib} GiB"
+    return f"`python -m benchmarks run {name}`: {rounds}, on {hardware}."

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+import jobrunner as jr
 from benchmarks.faults.outcome import NEW_OUTPUT, Outcome, View, read_view
 from benchmarks.faults.tables import full_tables
 from benchmarks.jobs import wordcount
@@ -16,8 +17,10 @@ from benchmarks.runner import rounds
 from benchmarks.runner.catalog import MODULES, benchmark_named
 from benchmarks.runner.definition import ROOT, BenchmarkError, Side, Trial
 from benchmarks.runner.installation import Installation
-from benchmarks.runner.pages import PAGES, TABLE, generated_files, report
+from benchmarks.runner.pages import PAGE, TABLE, generated_files, report
 from benchmarks.runner.records import Machine, Record, load_records
+from benchmarks.sweep import large as sweep
+from benchmarks.sweep.entries import LEFT_OUT
 
 
 def test_tables_and_chart_match_the_records() -> None:
@@ -27,7 +30,7 @@ def test_tables_and_chart_match_the_records() -> None:
 
 def test_every_benchmark_has_a_record_and_a_table() -> None:
     assert set(load_records()) == set(MODULES)
-    assert {name for page in PAGES for name in TABLE.findall(page.read_text())} == set(MODULES)
+    assert set(TABLE.findall(PAGE.read_text())) == set(MODULES)
 
 
 def test_command_below_a_table_repeats_its_record() -> None:
@@ -35,6 +38,27 @@ def test_command_below_a_table_repeats_its_record() -> None:
         benchmark = benchmark_named(name)
         assert record.size == benchmark.size, name
         assert list(record.sides) == [side.name for side in benchmark.sides], name
+
+
+def test_sweep_times_every_source_operation_and_writer() -> None:
+    methods = {name for kind in (jr.Dataset, jr.GroupedDataset) for name in dir(kind) if not name.startswith("_")}
+    sources = {name for name in jr.__all__ if name.startswith(("read", "from_"))} - {"from_epoch"}
+    bases = (jr.InputFormat, jr.OutputFormat, jr.Aggregate)
+    classes = {name for name in jr.__all__ if isinstance(kind := getattr(jr, name), type) and issubclass(kind, bases)}
+    public = methods | sources | classes - {"InputFormat", "FileInputFormat", "OutputFormat", "Aggregate"}
+
+    covered = {name for entry in sweep.ENTRIES.values() for name in entry.covers}
+    assert public - covered == set(LEFT_OUT)
+
+
+def test_sweep_shows_the_worst_ratio_first() -> None:
+    seconds = {"even": (3, 3), "short": (1, 0.25), "good": (1, 4)}
+    samples = {name: {"jobrunner": [ours], "Peer": [peer]} for name, (ours, peer) in seconds.items()}
+
+    summary, entries = sweep.tabulate(samples, ["jobrunner", "Peer"])
+
+    assert [row[0] for row in entries[1:]] == ["short", "even", "good"]
+    assert [row[1:] for row in summary[1:]] == [["3", "1.00", "4.00", "0.75"], ["2", "0.50", "1.00", "0.00"]]
 
 
 def test_table_shows_medians_ratios_and_the_winner() -> None:

@@ -1,0 +1,1 @@
+"""One benchmark with an entry for every source, operation and writer."""
