@@ -4,14 +4,14 @@ import re
 import shlex
 from collections.abc import Sequence
 
-from jobrunner.data.storage.blobs import is_blob_name
 from jobrunner.protocol.values import Value
 
 # The marks of a command that was changed for display: a masked secret, a shortened value, an escaped character.
 _CHANGED = re.compile(r"\*\*\*|\.\.\.(?:[' ]|\Z)|\\x[0-9a-f]{2}|\\u[0-9a-f]{4}")
 
-# A file that the original shell has opened. In another shell, it is empty or something else.
-_DESCRIPTOR = re.compile(r"(?:--[\w-]+=)?(?:-|/dev/stdin|/(?:dev|proc/\w+)/fd/\d+)")
+# A file that the original shell has opened. In another shell, it is empty or something else. `sources` has it
+# in angle brackets.
+_DESCRIPTOR = re.compile(r"(?:--[\w-]+=|<)?(?:-|<stdin|/dev/stdin|/(?:dev|proc/\w+)/fd/\d+)>?")
 
 _HADOOP_COMMANDS = ("jobrunner streaming ", "jobrunner mrjob ")  # These have no --resume.
 
@@ -39,7 +39,7 @@ def rerun_of(command: str, sources: Sequence[str]) -> Rerun:
 
     # A terminal shows a tab as spaces, which is what a user would copy.
     is_exact = shlex.join(words) == command and command.isprintable() and not _CHANGED.search(command)
-    reads_pipe = any(map(is_blob_name, sources)) or any(map(_DESCRIPTOR.fullmatch, words))
+    reads_pipe = any(map(_DESCRIPTOR.fullmatch, [*words, *sources]))
     if reads_pipe or not is_exact:
         return Rerun(None, option)
     if option and option not in words[:end]:

@@ -42,6 +42,8 @@ def test_command_that_would_differ_is_not_offered(words: list[str]) -> None:
 
 def test_job_whose_code_names_a_pipe_has_no_command() -> None:
     assert rerun_of(shlex.join(RUN), ["<stdin>"]).command is None
+    assert rerun_of(shlex.join(RUN), ["</dev/fd/3>"]).command is None
+    assert rerun_of(shlex.join(RUN), ["<items>"]).command is not None
 
 
 @pytest.mark.parametrize("command", ["", "python etl.py", "python etl.py ..."])
