@@ -13,6 +13,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      podFailurePolicy: { rules: [{ action: Ignore, onPodConditions: [{ type: DisruptionTarget }] }] } # As in a drain.
       template:
         spec:
           restartPolicy: Never

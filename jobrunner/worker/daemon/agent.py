@@ -269,11 +269,15 @@ class Agent:
     def terminate(self) -> None:
         """Drain for up to worker.grace_ms, then stop. A second call stops at once."""
         is_stopping = self._was_terminated or self._stopping.done()
-        if is_stopping or not self._settings.worker.grace_ms or not self._may_be_needed():
+        if is_stopping or not self._settings.worker.grace_ms:
             self.stop()
-            return
-        self._was_terminated = True
-        self._spawn(self._drain_and_stop())
+        elif self._may_be_needed():
+            self._was_terminated = True
+            self._spawn(self._drain_and_stop())
+        else:
+            # Tell the masters, or this worker's number would still be taken when its replacement joins.
+            self._session.is_drained = bool(self._masters.connected)
+            self.stop()
 
     def _may_be_needed(self) -> bool:
         """Return whether this worker has attempts or files of a job. If not, it stops without asking the masters."""

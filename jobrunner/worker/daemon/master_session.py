@@ -111,7 +111,7 @@ class MasterSession:
         self._register_request = hello
         self._leave_timeout_s = settings.probe_timeout_s / 3  # Short, since the connection is already open.
         self._ttl_s = settings.session.ttl_ms / 1000
-        self._is_drained = False
+        self.is_drained = False
         self._leaderless_at = 0.0  # When a heartbeat last failed.
         self._heartbeat_s = settings.session.heartbeat_ms / 1000
         self._heartbeat_due = asyncio.Event()
@@ -299,13 +299,13 @@ class MasterSession:
                 assert isinstance(status, DrainStatus), status
                 if status.drained:
                     logger.info("drained")
-                    self._is_drained = True
+                    self.is_drained = True
                     return
             await asyncio.sleep(backoff.pause_s(polls))
 
     async def leave(self) -> None:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
-        if self._core.session and (self._core.has_unfinished or self._is_drained):
+        if self._core.session and (self._core.has_unfinished or self.is_drained):
             # The masters may be shutting down too.
             with contextlib.suppress(JobrunnerError):
                 request = worker_protocol.LeaveCluster(self._core.session)

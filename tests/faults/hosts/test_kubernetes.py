@@ -214,6 +214,8 @@ def test_rotated_token_replaces_the_old_one(cluster: Installation) -> None:
     cluster.follow("openssl rand")
     cluster.wait_for_daemons()
 
+    for book in sorted((cluster.shared / "books").iterdir())[1:]:
+        book.unlink()
     cluster.run("kubectl create job third --from cronjob/nightly")
     cluster.run("kubectl wait job/third --for condition=complete --timeout 10m")
     command = "jobrunner jobs --dir /etc/jobrunner --token-file /shared/old-token"

@@ -134,7 +134,7 @@ def test_idle_worker_stops_without_asking(worker: Worker) -> None:
     async def test(master: FakeMaster) -> None:
         os.kill(worker.pid, signal.SIGTERM)
         assert await worker.end() == 0
-        assert master.drain_requests == 0
+        assert master.drain_requests == 0 and master.has_left
 
     worker.run(test)
 
