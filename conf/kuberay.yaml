@@ -6,6 +6,7 @@
 #   kubectl port-forward service/jobrunner-head-svc 8265 &
 #   ray job submit --address http://127.0.0.1:8265 --working-dir . -- python program.py     # with ray=True
 # Add your jobs' dependencies to the image as conf/Dockerfile describes. Map output is stored in each pod's /var/tmp.
+# Input, output and `output.temporary_url` need a bucket, or a volume that all pods mount.
 # For `jobrunner cluster up --ray`, set minReplicas of the group cpu to 3, so that each master has its own pod.
 apiVersion: ray.io/v1
 kind: RayCluster
