@@ -58,10 +58,16 @@ class ShuffleSink(msgspec.Struct, frozen=True):
 
     def group(self, block: bytes) -> tuple[pa.Array, pa.Array]:
         """Return the distinct shuffle keys of a block, and one value per key that holds the key's lines in order."""
-        # Map output is repetitive, so parse distinct lines only.
-        encoded = split_lines(block).dictionary_encode()
-        lines = encoded.dictionary
-        line_numbers = arrow.numbers_of(encoded.indices)
+        # Submitters do not import pyarrow.
+        from jobrunner.engine.shuffle.kernels.sorting import has_repeated_keys
+
+        lines = split_lines(block)
+        line_numbers = np.arange(len(lines))
+        # A word count repeats its lines, so only distinct ones are parsed. For other output, finding them costs more.
+        if has_repeated_keys(lines):
+            encoded = lines.dictionary_encode()
+            lines = encoded.dictionary
+            line_numbers = arrow.numbers_of(encoded.indices)
         keys, values = self.fields.split(lines)
         if self.separator is not None:
             lines = joined(keys, self.separator, values, b"\n")
