@@ -12,6 +12,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import (
     Integers,
     Mask,
+    aggregate,
     array_of,
     batch_of,
     decoded,
@@ -22,7 +23,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.types import DIGITS_MAX, UNITS, WIDE_DIGITS_MAX, is_list, value_type
 from jobrunner.dataset.expressions.exact_numbers import WORD_DIGITS
-from jobrunner.dataset.operators.tables.batches import list_items
+from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS, list_items
 from jobrunner.dataset.operators.tables.keys import (
     Codes,
     Groups,
@@ -267,6 +268,11 @@ def min_or_max(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Arra
 
         # A slice would keep the whole column in memory.
         return pa.concat_arrays([values.slice(row, 1)])
+
+    # Ranking would sort all texts, where Arrow compares each with its group's best so far.
+    if column.type in BYTE_STRINGS and len(column):
+        ids, best = aggregate("max" if is_largest else "min", number_column(groups.ids), column)
+        return best.take(number_column(np.argsort(numbers_of(ids))))
 
     numbers = _sort_ranks(column, is_largest=is_largest)
     valid = validity(decoded(column))
