@@ -2,15 +2,15 @@
 
 import base64
 from collections import deque
-from collections.abc import Iterator
-from itertools import chain, islice, repeat
+from collections.abc import Iterable, Iterator
+from itertools import chain, groupby, islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse, pa
-from jobrunner.data.formats.textual.text import WHOLE_LINE
+from jobrunner.data.formats.textual.text import WHOLE_LINE, RecordCount
 from jobrunner.dataset.operators.chain import OnBatches, Operator
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.pickling import RowPickler, class_names, class_order
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 
 FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/resume/submitter/first_format.py.
+
+_RECORDS_PER_LINE = 256
+_SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
 
 
 class ToOutput(Operator, frozen=True):
@@ -65,7 +68,7 @@ def _is_line(record: object) -> bool:
 
 
 def _whole_line(record: object) -> tuple[object, str]:
-    if not _is_line(record):
+    if type(record) is not str and not _is_line(record):
         raise NonRetryableError(f"write_text: cannot write {record!r:.200} among lines of text; convert it with map()")
     return record, WHOLE_LINE
 
@@ -94,12 +97,24 @@ class BatchesToOutput(OnBatches, frozen=True):
 
 
 class ToPickles(Operator, frozen=True):
-    """Emit each record as a line with its pickle in Base64. The first line also describes the job's classes."""
+    """Emit lines that have the pickles of many records, in Base64. The first line also describes the job's classes."""
 
-    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, RecordCount]]:
         # Pickles refer to the job's classes by number. Clients of 0.1.0 expect a header of three items.
         writer = "\t".join([task().job, *class_names()])
-        header = msgspec.json.encode([writer, *class_order()])
-        lines = map(base64.b64encode, converted_results(RowPickler().dump, items))
-        first = (b"%b %b" % (header, line) for line in islice(lines, 1))
-        return zip(chain(first, lines), repeat(""))
+        prefix = msgspec.json.encode([writer, *class_order()]) + b" "
+        rows = chain.from_iterable(_pickled_runs(items))
+        while some_rows := list(islice(rows, _RECORDS_PER_LINE)):
+            yield prefix + base64.b64encode(b"".join(some_rows)), RecordCount(len(some_rows))
+            prefix = b""
+
+
+def _pickled_runs(records: Iterator[object]) -> Iterator[Iterable[bytes]]:
+    """Pickle scalars many at a time. Any other record is pickled at once, since its function may change it later."""
+    pickler = RowPickler()
+    for kind, run in groupby(records, type):
+        if kind in _SCALARS:
+            while scalars := list(islice(run, _RECORDS_PER_LINE)):
+                yield pickler.dump_immutable(scalars)
+        else:
+            yield converted_results(pickler.dump, run)

@@ -75,6 +75,11 @@ class _WholeLine(str):
 # If this is the value of all pairs, each key is written as a line, without escapes.
 WHOLE_LINE = _WholeLine()
 
+
+class RecordCount(int):
+    """As the value of all pairs in the format "lines", it says how many records each key's line has packed."""
+
+
 _WHOLE_LINE_TYPES = ["str"]  # The recorded types of a part that was written with WHOLE_LINE.
 
 
@@ -287,8 +292,25 @@ class LinesWriter(ChunkedWriter):
         # Record mixed types, so that no reader mistakes the lines for pairs.
         return FileStats(types=json.dumps([value_types.MIXED] * 2))
 
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        source = iter(pairs)
+        for first in islice(source, 1):
+            source = chain((first,), source)
+            if isinstance(as_pair(first)[1], RecordCount):
+                return self._write_packed(source)
+        return super().write_pairs(source)
+
+    def _write_packed(self, pairs: Iterable[tuple[bytes, RecordCount]]) -> int:
+        total = 0
+        for line, count in pairs:
+            self._write_chunk([line])
+            total += count
+        return total
+
     def _convert_pair(self, key: Any, value: Any) -> bytes:
-        if key is None or value is None:
+        if value is WHOLE_LINE and type(key) is str:
+            line = encode_text(key)
+        elif key is None or value is None:
             line = as_bytes(key) + as_bytes(value)
         else:
             line = as_bytes(key) + self._separator + as_bytes(value)
