@@ -66,8 +66,6 @@ BENCHMARK = Benchmark(
     tiny_size=4_000,
     rounds=1,
     generate=data.generate,
-    # Reading all the data before each trial would take longer than most trials. jobrunner runs first, and so pays.
-    input_directories=lambda trial: [],
     fixture=linked_data,
     answer=answers.answer,
     is_same=answers.is_same,
