@@ -4,6 +4,7 @@ The jobs sleep instead of computing, so the screenshots look the same on any mac
 """
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -70,7 +71,8 @@ def save(page: Page, url: str, name: str, *, height: int, dark: bool = False) ->
     page.set_viewport_size({"width": 1200, "height": height})
     page.emulate_media(color_scheme="dark" if dark else "light")
     page.goto(url)
-    expect(page.locator("tr", has_text=" left").or_(page.locator("job-timeline canvas")).first).to_be_visible()
+    well_under_way = page.get_by_role("cell", name=re.compile(r"^\d\d of \d+"))
+    expect(well_under_way.or_(page.locator("job-timeline canvas")).first).to_be_visible()
     page.screenshot(path=PICTURES / f"{name}.png")
 
 
