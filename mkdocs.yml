@@ -82,8 +82,7 @@ nav:
       - recipes/images.md
       - recipes/testing.md
       - recipes/debugging.md
-      - recipes/airflow.md
-      - recipes/dagster.md
+      - recipes/schedulers.md
   - Concepts:
       - concepts/how-a-job-runs.md
       - concepts/exactly-once.md
@@ -133,7 +132,6 @@ nav:
       - Failures and coordination:
           - reference/guarantees.md
           - reference/consensus.md
-          - reference/partial-partitions.md
           - reference/locks.md
           - reference/external-locks.md
   - Development: [contributing.md, architecture.md, extending.md, tests.md, benchmarks.md, changelog.md, stability.md]

@@ -64,6 +64,11 @@ def block(name: str, language: str) -> str:
     return text
 
 
+def scheduler_recipe(package: str) -> str:
+    (text,) = (text for _, text in blocks(RECIPES / "schedulers.md") if package in text)
+    return text
+
+
 def delta_rows(path: Path, *columns: str, version: int | None = None) -> list[tuple[Any, ...]]:
     table = DeltaTable(path, version=version).to_pyarrow_table(columns=list(columns), engine="datafusion")
     return sorted(tuple(row.values()) for row in table.to_pylist())
@@ -341,7 +346,7 @@ def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
         monkeypatch.setenv(name, value)
 
     Path("dags").mkdir()
-    Path("dags/daily_sales.py").write_text(with_kill(block("airflow.md", "python"), scheduler_home))
+    Path("dags/daily_sales.py").write_text(with_kill(scheduler_recipe("airflow"), scheduler_home))
     subprocess.run(["airflow", "db", "migrate"], check=True)
     subprocess.run(["airflow", "dags", "reserialize"], check=True)
 
@@ -366,7 +371,7 @@ def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("DAGSTER_HOME", str(scheduler_home))
     (scheduler_home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
-    Path("assets.py").write_text(with_kill(block("dagster.md", "python"), scheduler_home))
+    Path("assets.py").write_text(with_kill(scheduler_recipe("dagster"), scheduler_home))
     tags = json.dumps({"dagster/partition": "2026-12-14"})
     subprocess.run(["dagster", "job", "launch", "-f", "assets.py", "-j", "daily_sales", "--tags", tags], check=True)
     # It takes the run from the queue.
