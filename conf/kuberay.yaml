@@ -17,13 +17,12 @@ spec:
   autoscalerOptions:
     idleTimeoutSeconds: 60
     env: &environment
-      - { name: RAY_AUTH_MODE, value: token }
-      - name: RAY_AUTH_TOKEN
+      - &mode { name: RAY_AUTH_MODE, value: token }
+      - &token
+        name: RAY_AUTH_TOKEN
         valueFrom: { secretKeyRef: { name: jobrunner-ray, key: auth_token } }
       # How long nodes survive without the head.
-      - { name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "3600" }
-      # How long a deleted pod may finish its tasks and hand over their output. Keep it below the grace periods.
-      - { name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110" }
+      - &patience { name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "3600" }
     securityContext: &container-security
       { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
     volumeMounts: &mounts
@@ -34,7 +33,6 @@ spec:
     rayStartParams: { num-cpus: "0" } # It runs the drivers and their masters, but no tasks. Keep it off spot nodes.
     template:
       spec:
-        terminationGracePeriodSeconds: 120
         securityContext: &pod-security { runAsNonRoot: true, runAsUser: 1000, seccompProfile: { type: RuntimeDefault } }
         volumes: &volumes [{ name: scratch, emptyDir: {} }]
         initContainers: &init
@@ -67,7 +65,12 @@ spec:
           containers:
             - name: ray-worker
               image: registry.example/jobrunner-ray:latest
-              env: *environment
+              env: &worker-environment
+                - *mode
+                - *token
+                - *patience
+                # How long a deleted pod may finish its tasks and hand over their output. Keep it below the grace period.
+                - { name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110" }
               securityContext: *container-security
               volumeMounts: *mounts
               resources:
@@ -86,7 +89,7 @@ spec:
           containers:
             - name: ray-worker
               image: registry.example/jobrunner-ray:latest
-              env: *environment
+              env: *worker-environment
               securityContext: *container-security
               volumeMounts: *mounts
               resources:
