@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable
 from datetime import time, timedelta, timezone
 from decimal import Decimal
+from itertools import groupby
 from typing import TypeVar
 
 import msgspec
@@ -48,6 +49,7 @@ from jobrunner.data.columns.utc_offsets import DAY_S, utc_offsets
 from jobrunner.support.system.imports import pc
 
 T = TypeVar("T")
+Parts = list[pa.Array | str]  # String columns and constants, which are to be concatenated in each row.
 
 _SECOND_US = 1_000_000
 _DATE_CHARS = len("2026-01-31")
@@ -206,32 +208,55 @@ def concatenated_texts(*parts: pa.Array | str) -> pa.Array:
 # --- JSON ------------------------------------------------------------------------------------------------------------
 
 
-def json_texts(column: pa.Array) -> pa.Array:
-    """Format values like `json.dumps(ensure_ascii=False)`, with decimals and times as strings. Nulls stay null."""
+def json_texts(column: pa.Array, end: str = "") -> pa.Array:
+    """Format values like `json.dumps(ensure_ascii=False) + end`, with decimals and times as strings.
+
+    Nulls stay null.
+    """
     try:
-        return _json_texts(decoded(column))
+        return _joined([*_json_parts(decoded(column)), end])
     except pa.ArrowException as error:
         raise NeedsPython from error
 
 
-def _json_texts(column: pa.Array) -> pa.Array:
+def _joined(parts: Parts) -> pa.Array:
+    """Concatenate the parts. Arrow's time grows with their number, so adjacent constants become one."""
+    merged: Parts = []
+    for is_constant, run in groupby(parts, lambda part: isinstance(part, str)):
+        if not is_constant:
+            merged += run
+        elif constant := "".join(run):
+            merged.append(constant)
+    return merged[0] if len(merged) == 1 else concatenated_texts(*merged)
+
+
+def _json_parts(column: pa.Array) -> Parts:
+    """Return the parts of a column's JSON. Joining them here would copy each text once for every level above it."""
     kind = family(column.type)
     if column.type.num_fields:
-        texts = _objects(column) if kind is Family.STRUCT else _collections(column)
-        return pc.if_else(column.is_valid(), texts, pa.nulls(len(texts), pa.string())) if column.null_count else texts
+        parts = _object_parts(column) if kind is Family.STRUCT else [_collections(column)]
+        if not column.null_count:
+            return parts
+        return [pc.if_else(column.is_valid(), _joined(parts), pa.nulls(len(column), pa.string()))]
 
     if kind is Family.FLOAT and not np.isfinite(numbers_of(column.drop_null())).all():
         raise NeedsPython
 
     texts = scalar_texts(column)
     if kind in _JSON_LITERALS:
-        return texts
-    return concatenated_texts('"', _escaped(texts) if kind is Family.TEXT else texts, '"')
+        return [texts]
+    return ['"', _escaped(texts) if kind is Family.TEXT else texts, '"']
+
+
+def _member_parts(column: pa.Array) -> Parts:
+    parts = _json_parts(decoded(column))
+    if any(not isinstance(part, str) and part.null_count for part in parts):
+        return [pc.coalesce(_joined(parts), text_scalar("null"))]
+    return parts
 
 
 def _members(column: pa.Array) -> pa.Array:
-    texts = json_texts(column)
-    return pc.coalesce(texts, text_scalar("null")) if texts.null_count else texts
+    return _joined(_member_parts(column))
 
 
 def _escaped(strings: pa.Array) -> pa.Array:
@@ -249,15 +274,15 @@ def _escaped(strings: pa.Array) -> pa.Array:
     return strings
 
 
-def _objects(structs: pa.StructArray) -> pa.Array:
+def _object_parts(structs: pa.StructArray) -> Parts:
     names = [json.dumps(field.name, ensure_ascii=False) for field in structs.type]
     if len(set(names)) < len(names):
         raise NeedsPython
 
-    parts: list[pa.Array | str] = []
+    parts: Parts = []
     for name, field in zip(names, structs.flatten(), strict=True):
-        parts += [f", {name}: " if parts else f"{{{name}: ", _members(field)]
-    return concatenated_texts(*parts, "}")
+        parts += [f", {name}: " if parts else f"{{{name}: ", *_member_parts(field)]
+    return [*parts, "}"]
 
 
 def _collections(column: pa.Array) -> pa.Array:

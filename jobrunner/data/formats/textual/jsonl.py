@@ -819,13 +819,13 @@ class JsonTextEncoder(RowTextEncoder):
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         written = {name: column for name, column in columns.items() if name not in omitted}
         try:
-            objects = column_texts.json_texts(arrow.struct_of(written, len(batch)))
+            lines = column_texts.json_texts(arrow.struct_of(written, len(batch)), end="\n")
         except column_texts.NeedsPython:
             with fallback_time.measuring():
                 return self.encode(self._captured_rows(batch), omitted)
 
         self._record_types({name: [column_texts.example_value(column)] for name, column in columns.items()})
-        return {WHOLE_ROW: column_texts.concatenated_texts(objects, "\n")}
+        return {WHOLE_ROW: lines}
 
 
 class JsonRowWriter(RowWriter):

@@ -12,7 +12,6 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import (
     Integers,
     Mask,
-    aggregate,
     array_of,
     batch_of,
     decoded,
@@ -36,6 +35,7 @@ from jobrunner.dataset.operators.tables.keys import (
     stable_order,
     words_of,
 )
+from jobrunner.engine.shuffle.kernels.sorting import first_words
 from jobrunner.support.errors import NonRetryableError
 
 # "mean" is relative to "origin", one of the group's values, to keep precision for large values that are close together.
@@ -269,20 +269,47 @@ def min_or_max(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Arra
         # A slice would keep the whole column in memory.
         return pa.concat_arrays([values.slice(row, 1)])
 
-    # Ranking would sort all texts, where Arrow compares each with its group's best so far.
-    if column.type in BYTE_STRINGS and len(column):
-        ids, best = aggregate("max" if is_largest else "min", number_column(groups.ids), column)
-        return best.take(number_column(np.argsort(numbers_of(ids))))
-
-    numbers = _sort_ranks(column, is_largest=is_largest)
+    group_count = len(groups.first_rows)
     valid = validity(decoded(column))
-    rows, ids, numbers = (_without_nulls(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
-    best = np.full(len(groups.first_rows), _INT64.max)
-    np.minimum.at(best, ids, numbers)
-    best_rows = np.flatnonzero(numbers == best[ids])
-    first_best_rows = np.full(len(best), len(column))
-    np.minimum.at(first_best_rows, ids[best_rows], rows[best_rows])
+    rows = _without_nulls(np.arange(len(column)), valid)
+    ids = _without_nulls(groups.ids, valid)
+    if column.type in BYTE_STRINGS and len(rows):
+        rows, ids = _best_texts(column, rows, ids, group_count, is_largest=is_largest)
+    else:
+        numbers = _without_nulls(_sort_ranks(column, is_largest=is_largest), valid)
+        is_best = _is_lowest(numbers, ids, group_count)
+        rows, ids = rows[is_best], ids[is_best]
+
+    first_best_rows = np.full(group_count, len(column))
+    np.minimum.at(first_best_rows, ids, rows)
     return column.take(array_of(first_best_rows, pa.int64(), first_best_rows < len(column)))
+
+
+def _is_lowest(numbers: Integers, ids: Integers, group_count: int) -> Mask:
+    lowest = np.full(group_count, _INT64.max)
+    np.minimum.at(lowest, ids, numbers)
+    is_lowest: Mask = numbers == lowest[ids]
+    return is_lowest
+
+
+def _best_texts(
+    column: pa.Array, rows: Integers, ids: Integers, group_count: int, *, is_largest: bool
+) -> tuple[Integers, Integers]:
+    """Return those of the `rows` and their `ids` that have the best text of their group.
+
+    Ranking sorts the texts, which is slow. Their first eight bytes decide most groups, so only the ties are ranked.
+    """
+    # Flipping the sign bit makes signed integers sort as the unsigned words do.
+    prefixes = first_words(column)[rows].view(np.int64) ^ _INT64.min
+    is_best = _is_lowest(~prefixes if is_largest else prefixes, ids, group_count)
+    rows, ids = rows[is_best], ids[is_best]
+
+    numbers = np.zeros(len(rows), np.int64)
+    is_tied = np.bincount(ids)[ids] > 1
+    if is_tied.any():
+        numbers[is_tied] = _sort_ranks(column.take(number_column(rows[is_tied])), is_largest=is_largest)
+    is_best = _is_lowest(numbers, ids, group_count)
+    return rows[is_best], ids[is_best]
 
 
 def only_nans(floats: pa.Array) -> pa.Array:

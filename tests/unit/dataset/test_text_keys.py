@@ -1,4 +1,4 @@
-"""Numbering many distinct texts by their hashes gives the numbers of Arrow's hash table."""
+"""The kernels that avoid hashing or sorting whole texts give the same results as doing so."""
 
 import random
 
@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from jobrunner.dataset.operators.tables import numbering
-from jobrunner.dataset.operators.tables.keys import ranks
+from jobrunner.dataset.operators.tables import folding, numbering
+from jobrunner.dataset.operators.tables.keys import groups_of, ranks
 
 
 def random_texts(seed, kind):
@@ -35,3 +35,21 @@ def test_ranks_of_many_texts_sort_as_the_texts():
     column = random_texts(0, pa.string())
     in_order = column.take(np.argsort(ranks(column)))
     assert in_order.to_pylist() == sorted(column.to_pylist())
+
+
+@pytest.mark.parametrize("choose", [min, max])
+@pytest.mark.parametrize("kind", [pa.string(), pa.large_binary()], ids=str)
+def test_each_group_gets_its_smallest_or_largest_text(choose, kind):
+    draw = random.Random(1)
+    prefixes = ["", "\0", "é", "\U0010ffff", "https://example.com/"]
+    texts = [draw.choice(prefixes) + draw.choice(["", "\0", "a", "b"]) for _ in range(3_000)]
+    column = pa.array([text if draw.random() < 0.7 else None for text in texts], kind).slice(1)
+    groups = groups_of(pa.record_batch({"key": [draw.randrange(1_000) for _ in column]}), ["key"])
+    members = [[] for _ in groups.first_rows]
+    for group, text in zip(groups.ids, column.to_pylist(), strict=True):
+        if text is not None:
+            members[group].append(text)
+
+    found = folding.min_or_max(column, groups, is_largest=choose is max)
+
+    assert found.to_pylist() == [choose(some, default=None) for some in members]
