@@ -41,7 +41,7 @@ from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import HASH, AttemptId, DirectoryId, Hash, JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system.directory_watch import check_own_directory
-from jobrunner.support.system.disk_limit import DiskLimit, disk_status
+from jobrunner.support.system.disk_limit import DiskLimit, disk_status, used_bytes
 from jobrunner.support.system.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.worker.logs.pruning import prune_logs
 
@@ -211,11 +211,20 @@ def delete_files(paths: Iterable[str]) -> None:
             os.unlink(path)
 
 
-def lacking_bytes(directory: Directory) -> int:
-    """Return how much to delete so that the directory's disk is not running low. Raises OSError."""
+def lacking_bytes(directory: Directory, kept_bytes_max: int = 0) -> int:
+    """Return how much to delete so that the directory's disk is not running low. Raises OSError.
+
+    `kept_bytes_max` is the setting `resume.bytes_max`. Output that no task needs is finished work too, so it must keep
+    to a limit that the user has lowered. The default would delete output for which a large disk has room.
+    """
     disk = disk_status(directory.path)
-    reserve = min(disk.f_blocks * disk.f_frsize // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX)
-    shortage = reserve - disk.f_bavail * disk.f_frsize
+    size = disk.f_blocks * disk.f_frsize
+    free = disk.f_bavail * disk.f_frsize
+    if 0 < kept_bytes_max < min(size, ResumeSection().bytes_max):
+        size = kept_bytes_max
+        free = min(free, kept_bytes_max - used_bytes([directory.path]))
+    reserve = max(1, min(size // _RESERVE_DIVISOR, _RESERVE_BYTES_MAX))
+    shortage = reserve - free
     if shortage <= 0:
         return 0
     step = divide_up(reserve, _STEPS_PER_RESERVE)

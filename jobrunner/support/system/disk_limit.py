@@ -8,6 +8,7 @@ import contextlib
 import errno
 import os
 import time
+from collections.abc import Iterable
 
 import msgspec
 
@@ -70,12 +71,17 @@ def _is_limited(path: str | os.PathLike[str]) -> bool:
 
 
 def _free_bytes() -> int:
+    reserve = _limit.bytes // _UNMEASURED_DIVISOR
+    return max(0, _limit.bytes - reserve - used_bytes(_limit.directories))
+
+
+def used_bytes(directories: Iterable[str | os.PathLike[str]]) -> int:
     sizes: dict[int, int] = {}  # By inode, because kept work has hard links to map output.
-    for directory in _limit.directories:
+    for directory in directories:
         for parent, _, files in os.walk(directory):
             for name in (".", *files):
                 # Another process may have deleted it.
                 with contextlib.suppress(OSError):
                     status = os.lstat(f"{parent}/{name}")
                     sizes[status.st_ino] = status.st_blocks * 512
-    return max(0, _limit.bytes - _limit.bytes // _UNMEASURED_DIVISOR - sum(sizes.values()))
+    return sum(sizes.values())

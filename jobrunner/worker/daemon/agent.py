@@ -353,7 +353,8 @@ class Agent:
     async def _check_disk(self) -> None:
         """If the disk is running low, ask the leader to delete cached map output, and then delete finished work."""
         lacked_bytes = self._session.lacking_bytes
-        self._session.lacking_bytes = await asyncio.to_thread(lacking_bytes, self._directory)
+        kept_bytes_max = self._settings.resume.bytes_max
+        self._session.lacking_bytes = await asyncio.to_thread(lacking_bytes, self._directory, kept_bytes_max)
         if self._session.lacking_bytes > lacked_bytes:
             self._session.send_heartbeat()
             self._janitor.wake()
