@@ -48,6 +48,9 @@ from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 Branches = Sequence[Branch]
+
+# Drops the columns of a scan that is repeated only to count its rows.
+Narrowing = Callable[[Branch], Branch]
 _WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
 
 
@@ -252,37 +255,46 @@ class RecordPlanner:
                 holder = replace(holder, **{name: key})
         return holder
 
-    def sample(
+    def numbered(
         self,
-        node: nodes.SampleNode,
-        branches: Branches,
-        *,
-        narrowed: Callable[[Branch], Branch] = lambda branch: branch,
+        branches: Sequence[Branch],
+        make_operator: Callable[[Branch, int, int], Operator],
+        call: CallSite,
+        narrowed: Narrowing | None,
     ) -> Branches:
-        """Keep a fraction of the rows. `narrowed` may drop the columns of a scan that is repeated for counting."""
+        """Like `Stages.numbered`. With `narrowed`, a plain scan is repeated for counting instead of being stored."""
+
+        def rescan(branch: Branch) -> Branch | None:
+            may_repeat = _is_plain_scan(branch) and not self.plan.keeps_sources
+            return narrowed(branch) if narrowed and may_repeat else None
+
+        return self.stages.numbered(self.stages.limit_fan_in(branches), make_operator, call, rescan=rescan)
+
+    def sample(
+        self, node: nodes.SampleNode, branches: Branches, *, narrowed: Narrowing = lambda branch: branch
+    ) -> Branches:
         from jobrunner.dataset.operators.tables.exchange import SampleRecords, SampleRows
 
         def sampling(branch: Branch, edge: int, position: int) -> Operator:
             operator_class = SampleRows if branch.gives_batches else SampleRecords
             return operator_class(edge=edge, branch=position, fraction=node.fraction, seed=node.seed)
 
-        def rescan(branch: Branch) -> Branch | None:
-            return narrowed(branch) if _is_plain_scan(branch) and not self.plan.keeps_sources else None
-
-        return self.stages.numbered(self.stages.limit_fan_in(branches), sampling, node.call, rescan=rescan)
+        return self.numbered(branches, sampling, node.call, narrowed)
 
     def repartition(self, node: nodes.RepartitionNode, branches: Branches) -> Branches:
         spread = Spread(self.types.in_one_form(node, branches), node.call, is_automatic=False)
         return [spread_branch(spread, tasks=node.tasks)]
 
-    def with_row_index(self, node: nodes.RowIndexNode, branches: Branches) -> Branches:
+    def with_row_index(
+        self, node: nodes.RowIndexNode, branches: Branches, *, narrowed: Narrowing | None = None
+    ) -> Branches:
         from jobrunner.dataset.operators.tables.exchange import IndexRecords, IndexRows
 
         def indexing(branch: Branch, edge: int, position: int) -> Operator:
             operator_class = IndexRows if branch.gives_batches else IndexRecords
             return operator_class(edge=edge, branch=position, name=node.name)
 
-        return self.stages.numbered(self.stages.limit_fan_in(branches), indexing, node.call)
+        return self.numbered(branches, indexing, node.call, narrowed)
 
 
 def _passes_results_on(node: Node) -> bool:

@@ -28,9 +28,9 @@ from jobrunner.dataset.operators.tables.columns import (
     ToBatches,
     Widen,
 )
-from jobrunner.dataset.operators.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
+from jobrunner.dataset.operators.tables.exchange import AddPositions, AddRandomKey, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.operators.tables.keys import SortKey
-from jobrunner.dataset.operators.tables.sorting import ByRange, SampleKeys, Sort, ThinSample, TopRows
+from jobrunner.dataset.operators.tables.sorting import ByRandomKey, ByRange, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, TOP_RECORDS_MAX, CallSite, Key, Node, Projection, struct_fields
@@ -84,6 +84,7 @@ class TablePlanner:
         self.estimates = estimates
         self.records = records
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
+        self._random_keys: set[str] = set()  # The hidden columns by which `shuffle` sorts.
 
     def step_for(self, node: Node) -> TableStep | None:
         """Return the function that compiles a node from its input tables, or None if it must run on Python values."""
@@ -272,6 +273,13 @@ class TablePlanner:
     ) -> Branch:
         """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
         stages = self.stages
+        shuffle = ShuffleOptions(keeps_order=True, input_bytes=known_bytes(table))
+        # Random keys are spread evenly, so no sample is needed, and the rows are not stored for one.
+        if keys[0].name in self._random_keys:
+            partitioner = ByRandomKey(keys[0].name)
+            senders = stages.close_all(stages.limit_fan_in(table.branches), partitioner, as_step(call, "ranges"))
+            return Branch(parents=senders, shuffle=shuffle).then(LoadBatches())
+
         branches, branches_to_sample = self.read_twice(table.branches, [key.name for key in keys])
         samples = stages.close_all(branches_to_sample, SampleKeys(keys), as_step(call, "sample"))
         if self.estimates.has_large_input():
@@ -283,8 +291,6 @@ class TablePlanner:
             receiver, edges = stages.with_broadcasts(branch, samples)
             by_range = ByRange(keys, edges, breaks_ties=breaks_ties, branch=position)
             parents.append(stages.close(receiver.then(wrap(by_range), as_step(call, "ranges"))))
-
-        shuffle = ShuffleOptions(keeps_order=True, input_bytes=known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
     def read_twice(self, branches: Sequence[Branch], names: Sequence[str]) -> tuple[list[Branch], list[Branch]]:
@@ -331,7 +337,20 @@ class TablePlanner:
 
     def _with_row_index(self, node: nodes.RowIndexNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
-        return TypedBranches(self.records.with_row_index(node, table.branches), {node.name: pa.int64(), **table.types})
+        indexed = self.records.with_row_index(node, table.branches, narrowed=_narrowed_for_counting)
+        return TypedBranches(indexed, {node.name: pa.int64(), **table.types})
+
+    def in_random_order(self, node: nodes.RandomOrderNode, table: TypedBranches) -> TypedBranches:
+        table = self.in_order(table)
+        name = self.new_hidden_name()
+        self._random_keys.add(name)
+        seed = node.draw_seed()
+
+        def adding_keys(branch: Branch, edge: int, position: int) -> Operator:
+            return AddRandomKey(edge, position, seed, name)
+
+        keyed = self.records.numbered(table.branches, adding_keys, node.call, _narrowed_for_counting)
+        return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
         count = node.offset + node.count

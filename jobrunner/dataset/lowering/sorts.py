@@ -6,14 +6,12 @@ A table only notes its keys, because its sort is postponed until an operation ca
 from collections.abc import Sequence
 from functools import partial
 
-import pyarrow as pa
-
 from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions
 from jobrunner.dataset.lowering.on_records import Branches
 from jobrunner.dataset.lowering.on_tables import TableStep, TypedBranches
 from jobrunner.dataset.lowering.packing import OperationPlanner
 from jobrunner.dataset.operators.records.transport import ORDER, Pack, RestoreOrder, Unpack, WithoutOrder
-from jobrunner.dataset.operators.tables.exchange import AddRandomKey, LoadBatches, StoreBatches
+from jobrunner.dataset.operators.tables.exchange import LoadBatches, StoreBatches
 from jobrunner.dataset.operators.tables.keys import SortKey
 from jobrunner.dataset.operators.tables.sorting import Sort, TopRows
 from jobrunner.dataset.plan import nodes
@@ -25,7 +23,7 @@ class SortPlanner(OperationPlanner):
 
     def on_tables(self, node: Node, *, is_ordered: bool) -> TableStep | None:
         if isinstance(node, nodes.RandomOrderNode):
-            return partial(self._random_order, node)
+            return partial(self._tables.in_random_order, node)
 
         assert isinstance(node, nodes.SortNode), node
         return partial(self.sort, node.key, node.descending, call=node.call)
@@ -39,14 +37,6 @@ class SortPlanner(OperationPlanner):
             directions = (directions,) * len(names)
         keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
         return table.ordered_by(keys, call)
-
-    def _random_order(self, node: nodes.RandomOrderNode, table: TypedBranches) -> TypedBranches:
-        table = self._tables.in_order(table)
-        name = self._tables.new_hidden_name()
-        seed = node.draw_seed()
-        merged = self._stages.limit_fan_in(table.branches)
-        keyed = self._stages.numbered(merged, lambda _, edge, index: AddRandomKey(edge, index, seed, name), node.call)
-        return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     # --- records ------------------------------------------------------------------------------------------------------
 
@@ -83,5 +73,5 @@ class SortPlanner(OperationPlanner):
     def _shuffle_records(self, node: nodes.RandomOrderNode, branches: Branches) -> Branch:
         parents = self._packed(node, branches, Pack((StoreBatches(),)))
         stored = [Branch(parents=(parent,)).then(LoadBatches()) for parent in parents]
-        branch = self._tables.sorted_branch(self._random_order(node, TypedBranches(stored, {})))
+        branch = self._tables.sorted_branch(self._tables.in_random_order(node, TypedBranches(stored, {})))
         return self._with_summary(node, branch, self._summary(node, parents), Unpack)

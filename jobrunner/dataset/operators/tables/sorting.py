@@ -297,6 +297,18 @@ class ByRange(Partitioner, frozen=True):
             yield numbers, batch
 
 
+class ByRandomKey(Partitioner, frozen=True):
+    """Partition rows by equal ranges of a column whose values are spread evenly over all int64."""
+
+    name: str
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        for batch in filter(len, items):
+            # The upper half of each key, counted from the least. Its product with the partitions fits in an int64.
+            positions = (numbers_of(batch.column(self.name)) >> 32) + (1 << 31)
+            yield positions * task().output_partitions >> 32, batch
+
+
 class _RangeBoundaries:
     """The range bounds between partitions. One instance assigns partitions to all batches of a task, in order."""
 
