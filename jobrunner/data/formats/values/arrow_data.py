@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -42,11 +42,11 @@ class ArrowData(InputFormat):
                 raise SpecError(f"from_arrow: the table has two columns named {repeated}; rename one")
             schema = with_metadata(arrow_types.plain_schema(reader.schema), metadata_of(reader.schema))
             # The caller may change the memory before the job runs, and a stream may reuse it for its next batch.
-            copy = _encode((conversion.conform_batch(batch, schema) for batch in reader), schema)
+            copies = [_encode([conversion.conform_batch(batch, schema)], schema) for batch in reader]
         except (pa.ArrowException, arrow_types.ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:
             reason = " ".join(str(error).split())
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
-        return cls(pa.ipc.open_stream(copy).read_all())
+        return cls(pa.Table.from_batches([batch for copy in copies for batch in pa.ipc.open_stream(copy)], schema))
 
     def __reduce__(self) -> tuple[object, ...]:
         # Tasks get the rows through their splits.
@@ -130,9 +130,15 @@ def _convert_if_pandas(data: Any) -> Any:
     return table_of_frame(data, {})
 
 
-def _encode(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> pa.Buffer:
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, schema) as writer:
-        for batch in batches:
-            writer.write_batch(batch)
-    return sink.getvalue()
+def _encode(batches: Sequence[pa.RecordBatch], schema: pa.Schema) -> pa.Buffer:
+    def write_to(sink: pa.NativeFile) -> None:
+        with pa.ipc.new_stream(sink, schema) as writer:
+            for batch in batches:
+                writer.write_batch(batch)
+
+    # Measuring copies nothing, whereas a growing buffer would be copied each time that it doubles.
+    measure = pa.MockOutputStream()
+    write_to(measure)
+    buffer = pa.allocate_buffer(measure.size())
+    write_to(pa.FixedSizeBufferWriter(buffer))
+    return buffer
