@@ -460,7 +460,7 @@ class GroupBuffer:
         self.rows = 0
         self._uncounted_keys: KeyBuffer | None = KeyBuffer(0)  # Keys of (str, 1) pairs. None after any other pair.
         self._uncounted = 0
-        self._counts: list[pa.RecordBatch] = []  # At most one batch of (key, count) rows.
+        self._counts: list[pa.RecordBatch] = []  # Batches of (key, count) rows, which may share keys.
         self._bytes = 0
         self._bytes_max = bytes_max
         self._groups: dict[object, list[object]] = defaultdict(list)
@@ -485,6 +485,9 @@ class GroupBuffer:
             # A list stores one pointer per value.
             self._bytes += 8 * taken
             count += taken
+            # Keys that several batches of counts share have been reserved for more than once.
+            if self.is_full:
+                self._merge_counts()
             if taken < requested:
                 break
         self._load_pickles()
@@ -511,7 +514,7 @@ class GroupBuffer:
 
             if rest is None:
                 return len(keys)
-            self._convert_counts_to_groups()
+            self._groups.update(zip(*self._take_counts(), strict=True))
             pairs = rest
             self._uncounted_keys = None
 
@@ -547,24 +550,30 @@ class GroupBuffer:
             first.append(value)
 
     def _update_counts(self) -> None:
-        """Add the uncounted keys to the counts, and reserve memory for the groups that new keys will become."""
+        """Count the uncounted keys, and reserve memory for the groups that they will become."""
         if self._uncounted_keys is None or not self._uncounted:
             return
-        new_counts = count_rows(self._uncounted_keys.take().encoded)
-        counts = fold_rows(concat_rows([*self._counts, new_counts]), Count())
-        self._bytes += _counts_bytes(counts) - sum(map(_counts_bytes, self._counts))
-        self._counts = [counts]
+        self._counts.append(count_rows(self._uncounted_keys.take().encoded))
+        self._bytes += _counts_bytes(self._counts[-1])
         self._uncounted = 0
 
-    def _convert_counts_to_groups(self) -> None:
+    def _merge_counts(self) -> None:
+        if len(self._counts) > 1:
+            merged = fold_rows(concat_rows(self._counts), Count())
+            self._bytes += _counts_bytes(merged) - sum(map(_counts_bytes, self._counts))
+            self._counts = [merged]
+
+    def _take_counts(self) -> tuple[list[object], list[list[object]]]:
+        """Return the counted keys and a list of ones for each, and forget them."""
         self._update_counts()
+        self._merge_counts()
+        if not self._counts:
+            return [], []
         # Sorted, because the order of Arrow's groups is unspecified.
-        for rows in map(sort_rows, self._counts):
-            counts = values_list(rows.column("value"))
-            single_count: list[object] = [1]
-            lists_of_ones = map(single_count.__mul__, counts)
-            self._groups.update(zip(keys_of(rows).to_list(), lists_of_ones, strict=True))
-        self._counts = []
+        rows = sort_rows(self._counts.pop())
+        single_count: list[object] = [1]
+        lists_of_ones = map(single_count.__mul__, values_list(rows.column("value")))
+        return keys_of(rows).to_list(), list(lists_of_ones)
 
     def _read(self, pairs: Iterator[Any]) -> list[list[object]]:
         """Add pairs until the buffer is full. Return for each of them the list that received its value."""
@@ -644,13 +653,12 @@ class GroupBuffer:
 
     def take(self) -> tuple[list[object], list[list[object]]]:
         """Return the keys and the values of each, and clear the buffer."""
-        self._convert_counts_to_groups()
-        groups = self._groups
+        keys, lists = self._take_counts()
+        keys += self._groups
+        lists += self._groups.values()
         self._groups = defaultdict(list)
         self._bytes = 0
         self.rows = 0
-        keys = list(groups)
-        lists = list(groups.values())
         if self._originals:
             originals = {id(values): key for values, key in self._originals}
             keys = list(map(originals.get, map(id, lists), keys))
