@@ -69,7 +69,7 @@ class ShuffleSink(msgspec.Struct, frozen=True):
             lines = encoded.dictionary
             line_numbers = arrow.numbers_of(encoded.indices)
         keys, values = self.fields.split(lines)
-        if self.separator is not None:
+        if self.separator is not None and not self._joins_to(lines, keys, values):
             lines = joined(keys, self.separator, values, b"\n")
 
         keys = keys.dictionary_encode()
@@ -89,6 +89,13 @@ class ShuffleSink(msgspec.Struct, frozen=True):
             repeats = np.ones(len(blocks), np.int64)
 
         return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, numbers_as_bytes(repeats.astype(">u4")))
+
+    def _joins_to(self, lines: pa.Array, keys: pa.Array, values: pa.Array) -> bool:
+        """Return whether joining would only restore the lines, as it does if each of them has the same separator."""
+        if self.separator != self.fields.separator:
+            return False
+        added_bytes = len(lines) * len(self.fields.separator + b"\n")
+        return bool(keys.total_values_length + values.total_values_length + added_bytes == lines.total_values_length)
 
 
 def _expand_values(values: pa.Array) -> Iterator[bytes]:
