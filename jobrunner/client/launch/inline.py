@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 
 import msgspec
 
@@ -151,11 +152,19 @@ class LocalExecution(LocalTasks):
     def run(self, plan: JobPlan) -> None:
         # The classes of an earlier job would change how rows are pickled.
         register_classes(self._classes)
-        # glibc returns each large block to the kernel, which must clear it again for the next array. Once it has freed
-        # a block, it keeps those up to that size for reuse. This one's pages are never touched, so it costs nothing.
-        bytes(_REUSED_BLOCK_BYTES_MAX)
+        _reuse_freed_memory()
         with self._attempts(plan) as attempts, new_slot():
             self._run_stages(attempts.run, attempts, plan)
+
+
+@cache
+def _reuse_freed_memory() -> None:
+    """Make glibc keep freed arrays for reuse, where it would return them to the kernel, which must clear them again.
+
+    It does so for blocks up to the size of the largest that it has freed. The first such block costs nothing, because
+    its pages are never touched. A second one would be cleared.
+    """
+    bytes(_REUSED_BLOCK_BYTES_MAX)
 
 
 class LocalJob(LocalTasks):
