@@ -3,7 +3,6 @@
 import os
 import sys
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -20,8 +19,7 @@ from benchmarks.sweep.entries import ENTRIES, OUTPUT, Entry, Program, Result, en
 def _as_job(target: str, options: dict[str, str]) -> None:
     from benchmarks.sweep import targets
 
-    formats = {name: value for name, value in options.items() if name != "input"}
-    replace(getattr(targets, target), **formats).run(input=options["input"], output=OUTPUT)
+    targets.run(target, output=OUTPUT, **options)
 
 
 def _as_command(target: str, options: dict[str, str]) -> None:
