@@ -28,6 +28,31 @@ def test_sample_of_files_stores_only_counts(format: str, tmp_path: Path) -> None
     assert max(stage.rows or 0 for stage in status.stages) < 500
 
 
+@pytest.mark.parametrize("reducers", [5, 1])
+def test_shuffle_of_files_stores_rows_once_and_keeps_the_order_of_its_seed(reducers: int, tmp_path: Path) -> None:
+    pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "in", row_group_size=700)
+    rows = jr.read_parquet(tmp_path / "in").filter(IS_KEPT)
+    expected = jr.from_items(rows.collect(inline=True)).shuffle(seed=3).collect(inline=True, mappers=1, reducers=1)
+
+    status = rows.shuffle(seed=3).write_json(tmp_path / "out", inline=True, mappers=4, reducers=reducers).status
+
+    assert list(jr.open_output(tmp_path / "out")) == expected
+    assert [stage.rows for stage in status.stages[:-1]].count(len(expected)) == 1
+    sizes = [len(part.read_text().splitlines()) for part in (tmp_path / "out").glob("part-*")]
+    assert min(sizes) > 0.8 * len(expected) / reducers
+
+
+def test_row_index_of_files_stores_only_counts(tmp_path: Path) -> None:
+    pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "in", row_group_size=700)
+    indexed = jr.read_parquet(tmp_path / "in").filter(IS_KEPT).with_row_index()
+
+    status = indexed.write_json(tmp_path / "out", inline=True, mappers=4).status
+
+    kept = [row for row in ROWS if row["id"] % 3]
+    assert list(jr.open_output(tmp_path / "out")) == [{"index": index, **row} for index, row in enumerate(kept)]
+    assert max(stage.rows or 0 for stage in status.stages[:-1]) < 10
+
+
 def test_count_gets_the_splits_that_a_later_function_needs(tmp_path: Path) -> None:
     pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "in", row_group_size=700)
     sample = jr.read_parquet(tmp_path / "in").sample(0.1, seed=3).map(dict, retries=1)
