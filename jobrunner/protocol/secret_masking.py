@@ -331,6 +331,9 @@ def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
         else:
             has_secret = is_secret(match["name"])
         if match.start() >= consumed and has_secret and (end := _end_of_value(text, match)) > match.end():
+            # Python's None is no secret, and our own advice has it, as in env={"API_KEY": None}.
+            if text[match.end() : end] == "None" and not match["quote"]:
+                continue
             parts += [text[consumed : match.end()], HIDDEN]
             consumed = end
     return "".join([*parts, text[consumed:]])
