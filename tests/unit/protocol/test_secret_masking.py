@@ -13,6 +13,7 @@ from jobrunner.protocol.secret_masking import (
     VALUE_CHARS_MAX,
     mask_command,
     mask_params,
+    mask_text,
     mask_value,
     mask_values,
     program_command,
@@ -217,3 +218,9 @@ def test_command_with_masked_value_is_not_offered_for_pasting() -> None:
 def test_known_secret_is_masked_where_text_was_shortened() -> None:
     text = "wait... bad key made-up-Zq... (made-up by made-...)"
     assert mask_values(text, ["made-up-Zq7x41"]) == "wait... bad key ***... (made-up by made-...)"
+
+
+def test_advice_to_remove_a_variable_is_not_masked() -> None:
+    advice = 'do without it with env={"API_KEY": None}'
+    assert mask_text(advice) == advice
+    assert mask_text('password="None", token=Nonesuch') == 'password="***", token=***'

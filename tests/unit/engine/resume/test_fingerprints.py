@@ -347,7 +347,7 @@ def test_code_that_cannot_be_followed_matches_no_other_run(project: Project) -> 
     project.write("flow.py", METHODS.replace("line[:1]", "__import__(line).__name__"))
     # Such a job ships every local module that is loaded.
     with pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
+        for name in [name for name in sys.modules if name.partition(".")[0] in ("tests", "benchmarks")]:
             patch.delitem(sys.modules, name)
         assert changed_by(project, "\nclass", "\n\nclass") == {"the code imports modules by computed names"}
 
