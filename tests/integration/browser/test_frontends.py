@@ -251,13 +251,12 @@ def closed_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
 def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, closed_cluster: LocalCluster) -> None:
     command = [*JOBRUNNER, "ui", "--no-browser", "--role", "view", "--dir", closed_cluster.directory]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
-        assert serving.stdout is not None
-        page = sign_in(browser, serving.stdout.readline().strip())
-        assert page.evaluate(STATUS, "api/v1/cluster") == 200
-        with page.expect_response("**/login") as identity:
-            page.reload()
-        assert identity.value.json()["role"] == "view"
-        serving.terminate()
+        try:
+            page = sign_in(browser, serving.stdout.readline().strip())
+            assert page.evaluate(STATUS, "api/v1/cluster") == 200
+            assert page.evaluate("import('./static/api.js').then(api => api.identify())")["role"] == "view"
+        finally:
+            serving.terminate()
 
 
 def test_shared_address_with_tls_responds_while_any_master_is_alive(
