@@ -25,8 +25,9 @@ from tests.support.clusters.proxies import Proxy
 from tests.support.fakes.loop_thread import LoopThread
 
 JOBRUNNER = [sys.executable, "-m", "jobrunner"]
-STATUS = """path => fetch(path, {headers: {"jobrunner-session": localStorage.getItem("jobrunner-session /")}})
-    .then(answer => answer.status)"""
+FETCH = 'fetch(path, {headers: {"jobrunner-session": localStorage.getItem("jobrunner-session /")}})'
+STATUS = f"path => {FETCH}.then(answer => answer.status)"
+JSON = f"path => {FETCH}.then(answer => answer.json())"
 FOREIGN_STATUS = "path => fetch(path, {credentials: 'include'}).then(answer => answer.status, () => 'hidden')"
 
 
@@ -254,7 +255,7 @@ def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, c
         try:
             page = sign_in(browser, serving.stdout.readline().strip())
             assert page.evaluate(STATUS, "api/v1/cluster") == 200
-            assert page.evaluate("import('./static/api.js').then(api => api.identify())")["role"] == "view"
+            assert page.evaluate(JSON, "api/v1/login")["role"] == "view"
         finally:
             serving.terminate()
 
