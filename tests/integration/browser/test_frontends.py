@@ -255,7 +255,7 @@ def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, c
         try:
             page = sign_in(browser, serving.stdout.readline().strip())
             assert page.evaluate(STATUS, "api/v1/cluster") == 200
-            assert page.evaluate(JSON, "api/v1/login")["role"] == "view"
+            assert page.evaluate(JSON, "login")["role"] == "view"
         finally:
             serving.terminate()
 
