@@ -25,14 +25,14 @@ def test_numbers_are_those_of_arrow_however_many_hashes_collide(kind, hashes, mo
     column = random_texts(hashes % 3, kind)
     expected = column.dictionary_encode()
 
-    numbers, first_rows = numbering.number_values(column)
+    numbers, first_rows = numbering.number_by_hashes(column)
 
     assert numbers.tolist() == expected.indices.to_pylist()
     assert column.take(first_rows) == expected.dictionary
 
 
 def test_ranks_of_many_texts_sort_as_the_texts():
-    column = random_texts(0, pa.string())
+    column = pa.array(np.random.default_rng(0).integers(0, 400_000, 300_000)).cast(pa.string())
     in_order = column.take(np.argsort(ranks(column)))
     assert in_order.to_pylist() == sorted(column.to_pylist())
 

@@ -14,11 +14,16 @@ from jobrunner.data.columns.arrow import Integers, Mask, number_column, numbers_
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS
 from jobrunner.engine.shuffle.kernels.partition import hash_column
-from jobrunner.engine.shuffle.kernels.sorting import has_repeated_keys
 from jobrunner.support.system.imports import pc
 
 # Rows are hashed and compared in slices of this size, so that temporary arrays stay in the CPU cache.
 _SLICE_ROWS = 1 << 14
+
+_MANY_ROWS_MIN = 1 << 18
+
+# A sample of n rows from d equally frequent values has about n² / 2d repeats. These numbers mean 130,000 values.
+_SAMPLE_ROWS = 1 << 13
+_SAMPLE_REPEATS_MAX = 256
 
 
 class Numbering(NamedTuple):
@@ -31,9 +36,22 @@ class Numbering(NamedTuple):
 def number_values(column: pa.Array) -> Numbering:
     """Return the same numbers as Arrow's `dictionary_encode`, with null as a value."""
     is_text = column.type in BYTE_STRINGS and not column.null_count
-    if not is_text or len(column) < _SLICE_ROWS or has_repeated_keys(column):
-        return _number_with_arrow(column)
+    if is_text and _has_many_values(column):
+        return number_by_hashes(column)
+    return _number_with_arrow(column)
 
+
+def _has_many_values(column: pa.Array) -> bool:
+    """Guess whether Arrow's table would outgrow the CPU cache. Until it does, it is up to four times as fast."""
+    if len(column) < _MANY_ROWS_MIN:
+        return False
+    # Adjacent rows, because evenly spaced ones would miss the repeats of a sorted column.
+    sample = column.slice(len(column) // 2, _SAMPLE_ROWS)
+    return len(sample) - len(sample.unique()) <= _SAMPLE_REPEATS_MAX
+
+
+def number_by_hashes(column: pa.Array) -> Numbering:
+    """Return `number_values` for a column of text or bytes without nulls."""
     rows = np.arange(len(column))
     first_equal = _first_row_with_same_hash(column)
 
