@@ -49,8 +49,8 @@ from jobrunner.support.spec.error_policy import ErrorPolicy
 
 Branches = Sequence[Branch]
 
-# Drops the columns of a scan that is repeated only to count its rows.
-Narrowing = Callable[[Branch], Branch]
+# Drops the columns of a scan that is repeated only to count its rows. None means that the rows are to be stored.
+Narrowing = Callable[[Branch], Branch | None]
 _WithKeys = TypeVar("_WithKeys", bound=Operator | JoinSpec)
 
 

@@ -329,7 +329,9 @@ class TablePlanner:
 
     def _sample(self, node: nodes.SampleNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
-        return replace(table, branches=self.records.sample(node, table.branches, narrowed=_narrowed_for_counting))
+        # Parsing all rows twice costs less than storing them for the few that a sample keeps.
+        sampled = self.records.sample(node, table.branches, narrowed=lambda scan: _scan_for_counting(scan) or scan)
+        return replace(table, branches=sampled)
 
     def _repartition(self, node: nodes.RepartitionNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
@@ -337,7 +339,7 @@ class TablePlanner:
 
     def _with_row_index(self, node: nodes.RowIndexNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
-        indexed = self.records.with_row_index(node, table.branches, narrowed=_narrowed_for_counting)
+        indexed = self.records.with_row_index(node, table.branches, narrowed=_scan_for_counting)
         return TypedBranches(indexed, {node.name: pa.int64(), **table.types})
 
     def in_random_order(self, node: nodes.RandomOrderNode, table: TypedBranches) -> TypedBranches:
@@ -349,7 +351,7 @@ class TablePlanner:
         def adding_keys(branch: Branch, edge: int, position: int) -> Operator:
             return AddRandomKey(edge, position, seed, name)
 
-        keyed = self.records.numbered(table.branches, adding_keys, node.call, _narrowed_for_counting)
+        keyed = self.records.numbered(table.branches, adding_keys, node.call, _scan_for_counting)
         return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
@@ -409,10 +411,11 @@ def _rescan_branch(branch: Branch, names: Sequence[str]) -> Branch | None:
     return replace(branch, source=pruned.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
 
 
-def _narrowed_for_counting(branch: Branch) -> Branch:
+def _scan_for_counting(branch: Branch) -> Branch | None:
+    """Return a branch that counts the rows without reading other columns, or None if the format does not allow it."""
     # Both scans get the same splits, and those of a Delta or Iceberg table are made for their columns.
     has_byte_ranges = branch.source is not None and isinstance(branch.source.format, FileInputFormat)
-    return (_rescan_branch(branch, ()) if has_byte_ranges else None) or branch
+    return _rescan_branch(branch, ()) if has_byte_ranges else None
 
 
 def known_bytes(table: TypedBranches) -> int:

@@ -53,6 +53,11 @@ def test_row_index_of_files_stores_only_counts(tmp_path: Path) -> None:
     assert max(stage.rows or 0 for stage in status.stages[:-1]) < 10
 
 
+def test_row_index_parses_text_only_once(tmp_path: Path) -> None:
+    jr.from_items(ROWS).write_csv(tmp_path / "in", inline=True)
+    assert jr.read_csv(tmp_path / "in").with_row_index().explain().count("read_csv(") == 1
+
+
 def test_count_gets_the_splits_that_a_later_function_needs(tmp_path: Path) -> None:
     pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "in", row_group_size=700)
     sample = jr.read_parquet(tmp_path / "in").sample(0.1, seed=3).map(dict, retries=1)
