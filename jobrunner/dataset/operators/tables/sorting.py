@@ -44,6 +44,7 @@ from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.total_order import BOUND_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
 from jobrunner.engine.runtime.progress import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
+from jobrunner.engine.shuffle.kernels.partition import partition_of
 from jobrunner.support.system.imports import pc
 
 Floats = npt.NDArray[np.float64]
@@ -304,9 +305,9 @@ class ByRandomKey(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         for batch in filter(len, items):
-            # The upper half of each key, counted from the least. Its product with the partitions fits in an int64.
-            positions = (numbers_of(batch.column(self.name)) >> 32) + (1 << 31)
-            yield positions * task().output_partitions >> 32, batch
+            # Flipping the sign bit keeps the order of the keys, and makes them count from 0.
+            distances = numbers_of(batch.column(self.name)).view(np.uint64) ^ np.uint64(1 << 63)
+            yield partition_of(distances, task().output_partitions).astype(np.int64), batch
 
 
 class _RangeBoundaries:
