@@ -1,7 +1,8 @@
 """External programs as filters: functions that take blocks of lines and yield blocks of lines.
 
 One loop writes a program's stdin and reads its stdout and stderr, so no full pipe can block it. Each program runs in
-its own process group, so that leftover child processes can be detected and killed.
+its own process group, so that leftover child processes can be detected and killed. A daemon that leaves the group and
+closes the pipes goes unnoticed here.
 """
 
 import contextlib

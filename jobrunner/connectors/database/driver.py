@@ -39,7 +39,8 @@ _MESSAGE_CHARS_MAX = 400
 _EPOCH = datetime(1970, 1, 1)
 _SECOND = timedelta(seconds=1)
 
-# The databases whose ADBC drivers change values, and the URLs that read them exactly.
+# The databases whose ADBC drivers change values, and the URLs that read them exactly. ADBC 1.13 puts PostgreSQL's
+# `infinity` in the past, flattens its matrices, and rounds SQLite's floats.
 _URLS_INSTEAD_OF_ADBC = {"SQLite": "sqlite:///shop.db", "PostgreSQL": "postgresql://USER@HOST/DATABASE"}
 
 # In Arrow, DuckDB wraps the first around, drops the offset of the second, and gives its internal bytes for the others.

@@ -3,6 +3,8 @@
     connection ─► a thread ─► a few batches in memory, and the others in a temporary file ─► the task
 
 The task starts with the first batch and may stop at any time, so a `limit` does not wait for the whole result.
+The thread shares the interpreter's lock with the task. A function that computes therefore slows the transfer, and a
+native call that keeps the lock pauses it.
 """
 
 import os

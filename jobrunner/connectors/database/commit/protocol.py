@@ -165,7 +165,8 @@ class DatabaseJob:
                     # The server's own limit may be shorter, and must not use up the job's tries within seconds.
                     time.sleep(max(0, deadline - time.monotonic()))
                     # A paused publisher would hold its locks for ever. Ending its transaction is always safe, because
-                    # the table's rows and the job's state roll back together.
+                    # the table's rows and the job's state roll back together. That takes a second connection, which a
+                    # pool with only one cannot give.
                     with self._session(wait_s) as session:
                         cast("PostgresSession", session).terminate_stalled_sessions()
                 raise
