@@ -28,6 +28,7 @@ from jobrunner.engine.functions.user_function import prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
 from jobrunner.engine.shuffle.kernels.key_counts import sliding_words
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import TaskError
 
 ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]
@@ -42,6 +43,9 @@ _NAN = np.uint64(0x7FF8000000000000)
 
 # Longer rows are hashed individually, because every 8 bytes would cost a vectorized pass.
 _LONG_ROW_BYTES = 256
+
+# Temporary arrays for this many rows stay in the CPU cache, so long columns are processed in such slices.
+CACHED_ROWS = 1 << 14
 
 
 def mix(x: Words) -> Words:
@@ -59,14 +63,18 @@ def hash_column(column: pa.Array) -> Words:
     """Return jrhash1 of each row of an array of bytes or text without nulls."""
     if len(column) == 0:
         return np.empty(0, np.uint64)
+    if len(column) > CACHED_ROWS:
+        slices = (column.slice(start, CACHED_ROWS) for start in range(0, len(column), CACHED_ROWS))
+        return np.concatenate(list(map(hash_column, slices)))
+
     starts, lengths, padded, words = row_words(column)
     starts = starts.astype(np.intp)  # NumPy would otherwise convert them for each word.
     hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _GAMMA)
     offset = 0
     shortest = int(lengths.min())
+    shared_words = _leading_words(padded, starts, shortest) if 0 < shortest <= _LONG_ROW_BYTES else ()
     # Every row still has bytes at this offset.
-    while offset < shortest <= _LONG_ROW_BYTES:
-        word = words[offset:][starts]
+    for word in shared_words:
         if offset + 8 > shortest:
             word &= _MASK[np.minimum(lengths - offset, 8)]
         hashes = mix((hashes ^ word) * _GAMMA)
@@ -79,6 +87,14 @@ def hash_column(column: pa.Array) -> Words:
         rows = rows[lengths[rows] > offset]
     _hash_long_rows(hashes, starts, lengths, padded)
     return hashes
+
+
+def _leading_words(padded: Bytes, starts: Integers, length: int) -> Words:
+    """Return the words that cover the first `length` bytes of each row, as a matrix with a column for each row."""
+    # NumPy copies a whole prefix in about the time that it needs for one unaligned word.
+    prefix = np.dtype((np.void, 8 * divide_up(length, 8)))
+    prefixes = np.ndarray(len(padded) - prefix.itemsize + 1, prefix, padded, strides=(1,))
+    return prefixes[starts].view("<u8").reshape(len(starts), -1).T
 
 
 def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:

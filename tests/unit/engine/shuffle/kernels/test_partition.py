@@ -63,6 +63,11 @@ def test_hash_is_independent_of_row_position() -> None:
     assert hash_column(column.cast(pa.large_binary())).tolist() == hash_column(column).tolist()
 
 
+def test_hash_is_independent_of_column_length():
+    keys = encode_keys(KEYS)
+    assert hash_column(pa.concat_arrays([keys] * 4_000)).tolist() == hash_column(keys).tolist() * 4_000
+
+
 def test_hash_is_independent_of_other_rows() -> None:
     """The shortest row of a batch selects the code path. If the paths disagreed, a key would reach two reducers."""
     column = pa.array([b"x" * length for length in (0, 1, 7, 8, 9, 16, 255, 256, 257)])
