@@ -25,10 +25,10 @@ def test_numbers_are_those_of_arrow_however_many_hashes_collide(kind, hashes, mo
     column = random_texts(hashes % 3, kind)
     expected = column.dictionary_encode()
 
-    numbers, first_rows = numbering.number_by_hashes(column)
+    found = numbering.number_by_hashes(column)
 
-    assert numbers.tolist() == expected.indices.to_pylist()
-    assert column.take(first_rows) == expected.dictionary
+    assert found.numbers.tolist() == expected.indices.to_pylist()
+    assert column.take(found.first_rows()) == expected.dictionary
 
 
 def test_ranks_of_many_texts_sort_as_the_texts():

@@ -38,6 +38,7 @@ from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators.chain import OnBatches, Operator
 from jobrunner.dataset.operators.tables import folding
 from jobrunner.dataset.operators.tables.batches import (
+    BYTE_STRINGS,
     Columns,
     SpilledBatches,
     chunks,
@@ -59,11 +60,20 @@ from jobrunner.dataset.operators.tables.exchange import (
     Part,
     Partitioner,
     bucket_count,
+    cache_sized_buckets,
     hash_partitions,
     spill_buckets,
 )
 from jobrunner.dataset.operators.tables.hot_keys import note_hot_key
-from jobrunner.dataset.operators.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
+from jobrunner.dataset.operators.tables.keys import (
+    Codes,
+    Groups,
+    SortKey,
+    comparable,
+    estimate_groups,
+    float_values,
+    groups_of,
+)
 from jobrunner.dataset.operators.tables.sorting import sorted_batches, with_group_starts
 from jobrunner.dataset.plan.graph import HIDDEN_PREFIX
 from jobrunner.engine.functions import reducers
@@ -79,6 +89,9 @@ _ROWS_PER_GROUP = 16
 
 # Small batches are collected up to this size, because each fold has a fixed cost.
 _FOLDED_ROWS_MIN = 1 << 15
+
+# A fold that leaves more of the rows costs more time than it saves in the shuffle and after it.
+_FOLDED_SHARE_MAX = 0.75
 
 _GROUP_BYTES = 32  # The memory overhead of folding, per row.
 
@@ -288,41 +301,61 @@ class _PartialsBuffer:
         self._input_batches.append(rows)
         self._input_bytes += rows.nbytes + _GROUP_BYTES * len(rows)
         self._rows_until_fold -= len(rows)
-        is_full = self._input_bytes > self._bytes_max
-        if self._rows_until_fold > 0 and not is_full:
+        if self._rows_until_fold > 0 and not self._is_full:
             return
 
-        count = sum(map(len, self._input_batches))
-        self._fold_input()
-        if is_full and len(self._partials[-1]) > 0.9 * count:
-            # Keys rarely repeat, so stop folding for a while.
-            self._rows_to_bypass = _ROWS_PER_GROUP * count
-            yield from self._partials
-            self._partials = []
-            self._bytes = 0
-        elif self._bytes > self._bytes_max:
-            (folded,) = self.drain()
+        # The partial results show that keys repeat, unless the rows since then have filled the buffer.
+        if (self._partials and not self._is_full) or self._is_worth_folding():
+            self._fold_input()
+        elif self._is_full:
+            self._rows_to_bypass = _ROWS_PER_GROUP * sum(map(len, self._input_batches))
+            yield from self._take_all()
+        else:
+            # The keys may yet repeat, further apart.
+            self._rows_until_fold = _ROWS_PER_GROUP * sum(map(len, self._input_batches))
+
+        if self._bytes > self._bytes_max:
+            (folded,) = self._take_all()
             self._add_partials(folded)
             if self._bytes > self._bytes_max // 2:
                 # Folding again has freed too little memory.
-                yield from self.drain()
-
-    def _fold_input(self) -> None:
-        rows = concatenated(self._input_batches)
-        self._input_batches = []
-        self._input_bytes = 0
-        self._add_partials(self._grouping.start(rows))
-        self._rows_until_fold = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._partials[-1]))
+                yield from self._take_all()
 
     def drain(self) -> list[pa.RecordBatch]:
-        if self._input_batches:
+        if self._input_batches and (self._partials or self._is_worth_folding()):
             self._fold_input()
-        batches = self._partials
+        return self._take_all()
+
+    @property
+    def _is_full(self) -> bool:
+        return self._input_bytes > self._bytes_max
+
+    def _is_worth_folding(self) -> bool:
+        keys = self._grouping.keys
+        rows = sum(map(len, self._input_batches))
+        # A few rows are folded as quickly as they are sampled.
+        if not keys or (rows < _FOLDED_ROWS_MIN and not self._is_full):
+            return True
+        return estimate_groups(self._input_batches, keys) <= _FOLDED_SHARE_MAX * rows
+
+    def _fold_input(self) -> None:
+        self._add_partials(self._grouping.start(concatenated(self._take_input())))
+        self._rows_until_fold = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._partials[-1]))
+
+    def _take_input(self) -> list[pa.RecordBatch]:
+        batches = self._input_batches
+        self._input_batches = []
+        self._input_bytes = 0
+        return batches
+
+    def _take_all(self) -> list[pa.RecordBatch]:
+        """Empty the buffer. Return its partial results in one batch, and then one for each row that is not folded."""
+        partials = self._partials
         self._partials = []
         self._bytes = 0
-        if len(batches) > 1:
-            return [self._grouping.merge(concatenated(batches))]
-        return batches
+        if len(partials) > 1:
+            partials = [self._grouping.merge(concatenated(partials))]
+        return partials + [self._grouping.start(rows, are_distinct=True) for rows in self._take_input()]
 
     def _add_partials(self, partials: pa.RecordBatch) -> None:
         self._partials.append(partials)
@@ -400,9 +433,10 @@ def _complete_groups(
     `source` only provides an upper bound on their size.
     """
     bytes_max = task().buffer_bytes // 2
-    if fits_in_memory(source):
-        bytes_max = max(bytes_max, 2 * source.bytes)
-    elif grouping.keys and level < LEVELS_MAX:
+    if grouping.keys and fits_in_memory(source):
+        yield from _groups_in_memory(iter(partials), grouping.keys, size=source.bytes, level=level)
+        return
+    if grouping.keys and level < LEVELS_MAX:
         # Spill into buckets by key hash, and fold each one recursively.
         buckets = bucket_count(source.bytes, bytes_max)
         for bucket in spill_buckets(partials, grouping.keys, buckets=buckets, level=level):
@@ -414,6 +448,22 @@ def _complete_groups(
             yield concatenated([*folded, chunk])
         else:
             folded = [grouping.merge(concatenated([*folded, chunk]))]
+
+
+def _groups_in_memory(
+    partials: Iterator[pa.RecordBatch], keys: Sequence[str], *, size: int, level: int
+) -> Iterator[pa.RecordBatch]:
+    first = next(filter(len, partials), None)
+    if first is None:
+        return
+
+    # Numbers are grouped without a hash table, so dividing them only costs time. So does merging the dictionaries of
+    # categorical columns once more for each bucket.
+    has_text_key = any(first.column(name).type in BYTE_STRINGS for name in keys)
+    if has_text_key and not any(map(pa.types.is_dictionary, first.schema.types)):
+        yield from cache_sized_buckets(chain([first], partials), keys, size=size, level=level)
+    else:
+        yield concatenated([first, *partials])
 
 
 def _distinct_counts(stored: StoredBatches, grouping: GroupingSpec, state: StateColumn) -> Iterator[pa.RecordBatch]:

@@ -28,6 +28,7 @@ from jobrunner.dataset.operators.tables.batches import (
     SpilledBatches,
     chunks,
     columns_of,
+    concatenated,
     open_spool,
     select_columns,
     take,
@@ -52,6 +53,7 @@ KEY = f"{HIDDEN_PREFIX}key"  # The encoded key of a record without a schema.
 SUMMARY_COLUMN = f"{HIDDEN_PREFIX}summary"
 
 _BUCKETS_MAX = 64
+_CACHED_BYTES = 2 << 20
 
 # A position has the branch in its top bits, then the task, and then the row.
 _BRANCH_SHIFT = 60
@@ -165,13 +167,39 @@ def spill_buckets(
     spool = open_spool()
     spilled = [SpilledBatches(spool) for _ in range(buckets)]
     for chunk, _ in chunks(batches, task().buffer_bytes // 4):
-        numbers = hash_partitions(chunk, keys, partitions=buckets, seed=level + 1)
-        ordered = take(chunk, stable_order(Codes(numbers, buckets)))
-        bounds = offsets_of(np.bincount(numbers)).tolist()
-        for bucket, (start, end) in zip(spilled, pairwise(bounds), strict=False):
-            if start < end:
-                bucket.append(ordered.slice(start, end - start))
+        for number, rows in _by_bucket(chunk, keys, buckets=buckets, level=level):
+            spilled[number].append(rows)
     return spilled
+
+
+def cache_sized_buckets(
+    batches: Iterable[pa.RecordBatch], keys: Sequence[str], *, size: int, level: int
+) -> Iterator[pa.RecordBatch]:
+    """Regroup at most `size` bytes of rows in memory, so that equal keys are in one small batch, in their order.
+
+    Grouping all rows at once would miss the CPU cache for each row, and need several times their size in new memory,
+    which the kernel must clear. Small batches reuse the same memory, which saves more than dividing them costs.
+    """
+    count = bucket_count(size, 2 * _CACHED_BYTES)
+    buckets: list[list[pa.RecordBatch]] = [[] for _ in range(count)]
+    for chunk, is_last in chunks(batches, 2 * _CACHED_BYTES):
+        if is_last and not any(buckets):
+            yield chunk
+            return
+        for number, rows in _by_bucket(chunk, keys, buckets=count, level=level):
+            buckets[number].append(rows)
+    yield from map(concatenated, filter(None, buckets))
+
+
+def _by_bucket(
+    batch: pa.RecordBatch, keys: Sequence[str], *, buckets: int, level: int
+) -> Iterator[tuple[int, pa.RecordBatch]]:
+    numbers = hash_partitions(batch, keys, partitions=buckets, seed=level + 1)
+    ordered = take(batch, stable_order(Codes(numbers, buckets)))
+    bounds = offsets_of(np.bincount(numbers)).tolist()
+    for number, (start, end) in enumerate(pairwise(bounds)):
+        if start < end:
+            yield number, ordered.slice(start, end - start)
 
 
 # --- by position -----------------------------------------------------------------------------------------------------

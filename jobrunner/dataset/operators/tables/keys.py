@@ -38,7 +38,7 @@ from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS, concatenate
 from jobrunner.dataset.operators.tables.numbering import number_values
 from jobrunner.dataset.operators.tables.packing import with_nulls
 from jobrunner.engine.functions.keys import encode_keys
-from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
+from jobrunner.engine.shuffle.kernels.partition import CACHED_ROWS, hash_column, mix, partition_of
 from jobrunner.engine.shuffle.kernels.sorting import sort_order as byte_order
 from jobrunner.support.system.imports import pc
 
@@ -48,11 +48,10 @@ _CODES_MAX = 1 << 32
 _INT64_MAX = (1 << 63) - 1
 _FIXED_WIDTH_MAX = 40  # In bytes. That is enough for three encoded numbers or times.
 
-# Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
-_HASH_SLICE_ROWS = 1 << 14
-
 # With at least this many rows per code, `groups_of` treats the groups as few and large.
 _ROWS_PER_CODE = 16
+
+_SAMPLED_ROWS = 1 << 13
 
 _SIGN_BIT = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
@@ -266,11 +265,11 @@ def _fixed_width_codes(column: pa.Array) -> Codes | None:
 
 
 def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
-    numbers, first_rows = number_values(column)
-    limit = len(first_rows)
+    numbering = number_values(column)
+    numbers, limit = numbering
     if not is_ordered:
         return Codes(numbers, limit)
-    values = column.take(number_column(first_rows))
+    values = column.take(number_column(numbering.first_rows()))
     is_text = values.type in BYTE_STRINGS and not values.null_count
     order = byte_order(values) if is_text else numbers_of(pc.sort_indices(values))
     rank_of_entry = np.empty(limit, np.int64)
@@ -483,6 +482,32 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     return Groups(id_of_code.take(codes.numbers), first_rows.take(used_codes))
 
 
+def estimate_groups(batches: Sequence[pa.RecordBatch], names: Sequence[str]) -> float:
+    """Estimate the number of groups from a sample of the rows. The estimate tends to be low, most of all with skew.
+
+    Source: Chao and Lin, Nonparametric Lower Bounds for Species Richness under Sampling without Replacement, 2012.
+    """
+    starts = offsets_of(np.array([len(batch) for batch in batches]))
+    rows = int(starts[-1])
+    # Evenly spaced rows would miss the repeats of sorted keys, and adjacent rows those of keys that come in turn.
+    draws = np.sort(partition_of(mix(np.arange(_SAMPLED_ROWS, dtype=np.uint64)), rows).astype(np.int64))
+    chosen = draws[np.diff(draws, prepend=-1) > 0]
+    chosen_by_batch = np.split(chosen, np.searchsorted(chosen, starts[1:-1]))
+    samples = [
+        take(select_columns(batch, names), numbers - start)
+        for batch, numbers, start in zip(batches, chosen_by_batch, starts, strict=False)
+    ]
+
+    sizes = groups_of(concatenated(samples), names).sizes
+    singles = np.count_nonzero(sizes == 1)
+    pairs = np.count_nonzero(sizes == 2)
+    unsampled_rows = rows - len(chosen)
+    if not singles or not unsampled_rows:
+        return len(sizes)
+    unseen_groups = singles**2 / (2 * pairs + singles * len(chosen) / unsampled_rows)
+    return float(len(sizes) + unseen_groups)
+
+
 def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.RecordBatch | None) -> Integers:
     """Return the indices of the rows at which the key changes. Row 0 is compared with the last row of `previous`."""
     keys = select_columns(batch, names)
@@ -499,9 +524,9 @@ def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.Recor
 
 def row_hashes(batch: pa.RecordBatch, names: Sequence[str], *, seed: int = 0) -> Words:
     """Hash the keys of each row. Different seeds give independent hashes."""
-    if len(batch) > _HASH_SLICE_ROWS:
-        starts = range(0, len(batch), _HASH_SLICE_ROWS)
-        return np.concatenate([row_hashes(batch.slice(start, _HASH_SLICE_ROWS), names, seed=seed) for start in starts])
+    if len(batch) > CACHED_ROWS:
+        starts = range(0, len(batch), CACHED_ROWS)
+        return np.concatenate([row_hashes(batch.slice(start, CACHED_ROWS), names, seed=seed) for start in starts])
     hashes: Words = np.full(len(batch), seed, np.uint64)
     for name in names:
         hashes = mix((hashes + _NULL_HASH) ^ _value_hashes(comparable(batch.column(name))))

@@ -13,11 +13,8 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Integers, Mask, number_column, numbers_of
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.operators.tables.batches import BYTE_STRINGS
-from jobrunner.engine.shuffle.kernels.partition import hash_column
+from jobrunner.engine.shuffle.kernels.partition import CACHED_ROWS, hash_column
 from jobrunner.support.system.imports import pc
-
-# Rows are hashed and compared in slices of this size, so that temporary arrays stay in the CPU cache.
-_SLICE_ROWS = 1 << 14
 
 _MANY_ROWS_MIN = 1 << 18
 
@@ -27,10 +24,17 @@ _SAMPLE_REPEATS_MAX = 256
 
 
 class Numbering(NamedTuple):
-    """A column's distinct values, and for each row the index of its value among them."""
+    """For each row, the index of its value among the column's distinct values."""
 
     numbers: Integers
-    first_rows: Integers  # The row in which each value first occurs, ascending.
+    values: int  # How many distinct values there are.
+
+    def first_rows(self) -> Integers:
+        """Return the row in which each value first occurs."""
+        rows = np.empty(self.values, np.int64)
+        # Of several assignments to one index, the last one stays.
+        rows[self.numbers[::-1]] = np.arange(len(self.numbers))[::-1]
+        return rows
 
 
 def number_values(column: pa.Array) -> Numbering:
@@ -59,25 +63,20 @@ def number_by_hashes(column: pa.Array) -> Numbering:
     repeats = np.flatnonzero(first_equal != rows)
     collided = repeats[~_are_equal(column, repeats, first_equal[repeats])]
     among_collided = _number_with_arrow(column.take(number_column(collided)))
-    first_equal[collided] = collided[among_collided.first_rows[among_collided.numbers]]
+    first_equal[collided] = collided[among_collided.first_rows()[among_collided.numbers]]
 
     is_first = first_equal == rows
     number_of_first = np.cumsum(is_first) - 1
-    return Numbering(number_of_first[first_equal], np.flatnonzero(is_first))
+    return Numbering(number_of_first[first_equal], int(np.count_nonzero(is_first)))
 
 
 def _number_with_arrow(column: pa.Array) -> Numbering:
     encoded = pc.dictionary_encode(column, null_encoding="encode")
-    numbers = numbers_of(encoded.indices).astype(np.int64)
-    first_rows = np.empty(len(encoded.dictionary), np.int64)
-    # Of several assignments to one index, the last one stays.
-    first_rows[numbers[::-1]] = np.arange(len(column))[::-1]
-    return Numbering(numbers, first_rows)
+    return Numbering(numbers_of(encoded.indices).astype(np.int64), len(encoded.dictionary))
 
 
 def _first_row_with_same_hash(column: pa.Array) -> Integers:
-    starts = range(0, len(column), _SLICE_ROWS)
-    packed = np.concatenate([hash_column(column.slice(start, _SLICE_ROWS)) for start in starts]).view(np.int64)
+    packed = hash_column(column).view(np.int64)
 
     # With the row number in the low bits, a plain sort of integers puts each hash's first row before its others.
     row_bits = len(column).bit_length()
@@ -95,8 +94,8 @@ def _first_row_with_same_hash(column: pa.Array) -> Integers:
 
 def _are_equal(column: pa.Array, left_rows: Integers, right_rows: Integers) -> Mask:
     are_equal = np.empty(len(left_rows), np.bool_)
-    for start in range(0, len(left_rows), _SLICE_ROWS):
-        some = slice(start, start + _SLICE_ROWS)
+    for start in range(0, len(left_rows), CACHED_ROWS):
+        some = slice(start, start + CACHED_ROWS)
         left = column.take(number_column(left_rows[some]))
         right = column.take(number_column(right_rows[some]))
         are_equal[some] = is_true(pc.equal(left, right))
