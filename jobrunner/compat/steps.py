@@ -237,7 +237,13 @@ class SideFiles(contextlib.ExitStack):
 
 
 def build_job(
-    steps: Sequence[HadoopStep], urls: Sequence[str], format: FileInputFormat, files: SideFiles, *, name: str
+    steps: Sequence[HadoopStep],
+    urls: Sequence[str],
+    format: FileInputFormat,
+    files: SideFiles,
+    *,
+    name: str,
+    reuse_processes: bool = False,
 ) -> tuple[Job, list[str]]:
     """Return the job that runs the steps in order, and the properties that it ignores. Raises SpecError."""
     builder = GraphBuilder()
@@ -274,6 +280,7 @@ def build_job(
     job = job_from_graph(
         builder.build(settings=settings, expects_pairs=True),
         name=name,
+        reuse_processes=reuse_processes,
         files=[f"{path}#{shown}" for shown, path in files.files.items()],
         archives=[f"{path}#{shown}" for shown, path in files.archives.items()],
         # No module of the user's has defined this job.

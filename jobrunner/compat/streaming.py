@@ -62,7 +62,8 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
 
     format = _input_format(line, step)
     name = properties.text("mapreduce.job.name")
-    job, unused = steps.build_job([step], line.inputs, format, files, name=name)
+    # The user's programs start anew for each task, so they leave no state in the process that feeds them.
+    job, unused = steps.build_job([step], line.inputs, format, files, name=name, reuse_processes=True)
     warn_ignored([*ignored, *unused])
     return job
 

@@ -41,6 +41,16 @@ def programs_ended() -> bool:
     return not any(process_alive(int(pid)) for pid in Path("pids").read_text().split())
 
 
+def test_tasks_share_a_process_but_not_their_programs_directory(cluster):
+    mapper = "sh -c 'echo $PPID $(ls); touch left; cat > /dev/null'"
+    parts, _ = run(cluster, "line\n" * 1_200, ["-mapper", mapper, "-numReduceTasks", "0"], mappers=12)
+
+    feeders = [part.strip() for part in parts]
+    assert len(feeders) == 12
+    assert all(map(str.isdigit, feeders))
+    assert len(set(feeders)) < 12
+
+
 def test_example_runs_as_its_header_says(cluster: LocalCluster, tmp_path: Path) -> None:
     header = re.search(r"# jobrunner (.*)\\\n#(.*)", (ROOT / "examples/hadoop/total.sh").read_text())
     assert header is not None
