@@ -227,7 +227,8 @@ class RowGroupReader:
         """Return the mean size of the first rows of a row group."""
         source = open_parquet(self._stream, self._source.metadata, buffer_bytes=_PROBE_BUFFER_BYTES)
         for batch in self._batches(source, number, rows=_PROBED_ROWS):
-            return int(batch.nbytes // len(batch))
+            # A categorical column has its whole dictionary, even for these few rows.
+            return int(sum(arrow.decoded(column).nbytes for column in batch.columns) // len(batch))
         return 0
 
 

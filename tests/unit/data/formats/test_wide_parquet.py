@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 
 import jobrunner as jr
 from jobrunner.data.columns.arrow import batch_bytes
-from jobrunner.data.formats.tabular.parquet_groups import _parse_footer, open_parquet
+from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, _parse_footer, open_parquet
 
 
 def wide_table(*, columns: int, rows: int, first: int = 0) -> pa.Table:
@@ -50,3 +50,13 @@ def test_wide_table_is_sorted_across_splits(tmp_path: Path) -> None:
     rows = jr.read_parquet(tmp_path / "wide.parquet").sort("f0")
     rows.write_parquet(tmp_path / "out", inline=True, mappers=3, reducers=3)
     assert list(jr.open_output(tmp_path / "out")) == table.sort_by("f0").to_pylist()
+
+
+def test_many_categories_do_not_count_as_wide_rows():
+    names = pa.array(np.arange(60_000)).cast(pa.string()).dictionary_encode()
+    file = io.BytesIO()
+    pq.write_table(pa.table({"name": names}), file)
+
+    (batch,) = RowGroupReader(file, open_parquet(file), None).read(0, len(names))
+
+    assert batch["name"].to_pylist() == names.to_pylist()
