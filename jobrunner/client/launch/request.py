@@ -23,6 +23,7 @@ class LocalQuery(msgspec.Struct, frozen=True, kw_only=True):
     # Judges the input once it is listed. None if it is known to be small, so that one task is enough.
     is_small: "Callable[[Sequence[PlannedInput]], bool] | None" = None
     is_preview: bool = False  # See `JobRequest`.
+    is_read_here: bool = False  # See `JobRequest`. The job must then be sure to stay in this process.
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):

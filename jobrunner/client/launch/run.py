@@ -158,7 +158,7 @@ def _run_local_query(launch: Launch, query: LocalQuery, options: LaunchOptions, 
         return query.is_preview or (not classes and (query.is_small is None or query.is_small(inputs)))
 
     settings = launch.load_settings()
-    request = msgspec.structs.replace(launch.load_job(), is_preview=query.is_preview)
+    request = msgspec.structs.replace(launch.load_job(), is_preview=query.is_preview, is_read_here=query.is_read_here)
     slots = partial(default_slots, settings, slots=options["slots"])
     with StorageOptions(settings.storage).applied():
         built = prepare(request, settings, slots=slots, one_host=True, in_place=True, runs_here=runs_here)

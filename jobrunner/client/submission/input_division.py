@@ -108,7 +108,7 @@ def _list_input(
             if not split_request.has_custom_split_bytes:
                 scan_tasks = partial(split_request.scan_tasks, calls_python=workload.calls_python)
             context = with_planning(context, scan_tasks=scan_tasks, scale_split_bytes=split_request.split_bytes)
-            if request.is_preview:
+            if request.is_preview or request.is_read_here:
                 # Without a number of tasks, a source need not look into its data to divide it.
                 context = with_planning(read_context(settings.input), is_read_here=True)
             if incremental := sources[index].incremental:

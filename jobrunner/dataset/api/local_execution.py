@@ -110,7 +110,17 @@ def local_query(root: Node, plan: ResolvedPlan, job: Job, options: CollectOption
 
     if schemaless_reads:
         return LocalQuery(is_small=is_small)
-    return LocalQuery() if is_small(()) else None
+    if not is_small(()):
+        return None
+    return LocalQuery(is_read_here=not options.get("mappers") and _only_reads_arrow_data(plan, job))
+
+
+def _only_reads_arrow_data(plan: ResolvedPlan, job: Job) -> bool:
+    """Return whether all sources are tables in memory, and no class of the user's can send the job to a cluster."""
+    from jobrunner.engine.shipping.packing.pickling import may_have_user_code  # Lazy, because workers never need it.
+
+    are_in_memory = all(isinstance(node.source.format, ArrowData) for node in reads_of(plan.root))
+    return are_in_memory and not may_have_user_code(graph_of(job))
 
 
 @planning_lock()

@@ -34,6 +34,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     new_files: NewFiles | None = None  # The files that incremental sources will read, once `prepare` has listed them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
     is_preview: bool = False  # One task in the submitter reads the whole input in order, and stops at a limit.
+    is_read_here: bool = False  # The submitter runs the tasks, so splits need not carry a table from its memory.
 
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
         for urls, source in zip(self.input, self.graph.sources, strict=True):

@@ -63,6 +63,12 @@ def test_each_result_needs_no_cluster(capsys: pytest.CaptureFixture[str]) -> Non
     assert jr.from_items([1, 1]).distinct().collect() == [1]
 
 
+def test_table_in_memory_is_not_stored_for_the_tasks():
+    rows = jr.from_arrow(pa.table({"x": range(20_000), "text": ["abc" * 5] * 20_000})).select("x")
+    limits = {"limits.job_bytes_max": 65_536, "limits.job_data_bytes_max": 65_536}
+    assert rows.aggregate(total=jr.Sum("x")).collect(settings=limits) == [{"total": sum(range(20_000))}]
+
+
 @pytest.mark.parametrize(
     "options",
     [{"slots": 1}, {"inline": False}, {"memory": "1GiB"}, {"resume": True}, {"settings": {"worker.slots": 1}}],

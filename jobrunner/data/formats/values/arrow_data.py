@@ -69,7 +69,7 @@ class ArrowData(InputFormat):
             raise SpecError(f"cannot read the input {urls[0]}, because the job reads its own table; omit the input")
         rows = len(self.table)
         if planning_of(context).is_read_here:
-            # A large table would take long to copy, and its first rows may be enough.
+            # A large table would take long to copy.
             yield InputSplit(f"rows[0:{rows}]", b"")
             return
         tasks_for_size = -(-self.table.nbytes // context.split_bytes)
