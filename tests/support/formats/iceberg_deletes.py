@@ -19,6 +19,14 @@ class _DeleteManifest(manifest.ManifestWriterV2):
     def _meta(self):
         return super()._meta | {"content": "deletes"}
 
+    def _with_partition(self, format_version):
+        """pyiceberg declares the items of `equality_ids` as long. The specification says int, and Java insists."""
+        schema = super()._with_partition(format_version)
+        text = schema.model_dump_json()
+        declared = '"element-id":136,"element":"long"'
+        assert text.count(declared) == 1, text
+        return type(schema).model_validate_json(text.replace(declared, declared.replace("long", "int")))
+
 
 class _DeleteCommit(_FastAppendFiles):
     def new_manifest_writer(self, spec):
