@@ -87,7 +87,7 @@ def test_cluster_is_upgraded_in_the_documented_order_while_a_job_runs(tmp_path, 
             # An upgraded leader writes only what the last master of the previous release can apply.
             client.transfer(0)
             run_script("python table.py", place)
-            old("jobrunner run squares.py --output squares --dir .jobrunner")
+            old("jobrunner run job.py numbers --output quick --param slow=missing --dir .jobrunner")
             assert level_of(client) == first_level
             assert all(master.alive for master in ClusterDir.read(place / ".jobrunner").file.masters)
 
@@ -100,7 +100,7 @@ def test_cluster_is_upgraded_in_the_documented_order_while_a_job_runs(tmp_path, 
         run_script("jobrunner cluster down", place)
 
     assert dict(jr.open_output("counts")) == {key: len(range(key, LINES, 7)) for key in range(7)}
-    assert [row["square"] for row in jr.open_output("squares")] == [0, 1, 4]
+    assert dict(jr.open_output("quick")) == dict(jr.open_output("counts"))
 
 
 # The previous release's tests that run its pages and examples, and compare their output.
@@ -126,6 +126,8 @@ def test_pages_and_examples_of_the_previous_release_run_unchanged(tmp_path):
     shutil.rmtree(tree / "jobrunner")
     shutil.copytree(ROOT / "jobrunner", tree / "jobrunner")
     shutil.copy(ROOT / "pyproject.toml", tree)
+    # Unlike the programs, these helpers of the tests use private names, which any release may move.
+    shutil.copytree(ROOT / "tests/support/formats", tree / "tests/support/formats", dirs_exist_ok=True)
 
     changelog = (ROOT / "CHANGELOG.md").read_text()
     assert all(step in changelog for step in BREAKS.values())
