@@ -433,7 +433,7 @@ def _complete_groups(
     `source` only provides an upper bound on their size.
     """
     bytes_max = task().buffer_bytes // 2
-    if grouping.keys and fits_in_memory(source):
+    if fits_in_memory(source):
         yield from _groups_in_memory(iter(partials), grouping.keys, size=source.bytes, level=level)
         return
     if grouping.keys and level < LEVELS_MAX:
