@@ -118,7 +118,11 @@ PROGRAM_TESTS = [
 ]
 
 # The tests among those that a change in the changelog breaks, each with words from its upgrade step.
-BREAKS = {}
+BREAKS = {
+    # Their input has a line in Latin-1.
+    "tests/smoke/test_examples.py::test_wordcount_matches_str_split": "Text is decoded strictly",
+    "tests/smoke/test_examples.py::test_top_words_are_found_in_two_steps": "Text is decoded strictly",
+}
 
 
 def test_pages_and_examples_of_the_previous_release_run_unchanged(tmp_path):
