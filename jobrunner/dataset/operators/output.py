@@ -4,7 +4,7 @@ import base64
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -17,10 +17,6 @@ from jobrunner.engine.functions.pickling import RowPickler, class_names, class_o
 from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import NonRetryableError
-
-if TYPE_CHECKING:
-    pass
-
 
 FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/resume/submitter/first_format.py.
 

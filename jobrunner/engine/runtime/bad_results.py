@@ -36,6 +36,7 @@ class ResultScreen:
         self._cursor: RecordCursor = task().cursor or RecordCursor()
         self._counted = policy.for_results(step)
         self.counts = self._bad_records.calls_of(self._counted)
+        self.set_aside_count = 0
         self._marks: list[CursorMark] = []  # For each result since `start_batch`, the input record that it comes from.
 
     @property
@@ -94,6 +95,7 @@ class ResultScreen:
 
     def _set_aside(self, result: object, error: Exception, mark: CursorMark) -> None:
         self.counts.records += 1
+        self.set_aside_count += 1
         # Without a record, the cursor knows only a batch.
         position = None if mark.record is msgspec.UNSET else mark.position()
         self._bad_records.failed(self._policy, position, result, str(error), counted_as=self._counted)

@@ -37,6 +37,7 @@ from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import BAD_RECORDS, TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.spec.error_policy import ErrorPolicy
+from jobrunner.support.spec.file_counts import ROWS_TO_WRITE
 from jobrunner.support.spec.notes import AttemptNotes
 
 _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
@@ -86,6 +87,7 @@ def write_results(
             with runner.locate_errors(), reporting_fallbacks("write"):
                 results = with_progress(runner.results(), runner.task.progress)
                 _count_results(runner, write(outputs, results))
+            _discount_unwritten_rows(runner.task)
             runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)
 
@@ -104,6 +106,12 @@ def _count_results(runner: TaskRunner, written: int) -> None:
     runner.written = written
     if runner.task.result_screen is not None:
         runner.task.result_screen.counts.records += written
+
+
+def _discount_unwritten_rows(task: Task) -> None:
+    """Correct the count for `min_rows`, which is taken before the writer sets aside the rows that it cannot write."""
+    if task.result_screen is not None and ROWS_TO_WRITE in task.counters:
+        task.count(ROWS_TO_WRITE, -task.result_screen.set_aside_count)
 
 
 def _store(

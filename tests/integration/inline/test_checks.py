@@ -112,6 +112,18 @@ def test_rejected_rows_do_not_count(options: dict[str, Any]) -> None:
         records(1, "x").write_delta("out", **options, on_error="keep", min_rows=2)
 
 
+@pytest.mark.parametrize("format", ["json", "parquet", "csv", "delta"])
+@pytest.mark.parametrize("on_error", ["skip", "keep"])
+@pytest.mark.parametrize("bad_id", [0, 3])
+def test_results_that_cannot_be_written_do_not_count(format: str, on_error: Any, bad_id: int) -> None:
+    rows = jr.from_items(range(4)).map(lambda id: {"id": object() if id == bad_id else id}, on_error=on_error)
+    write = partial(getattr(rows, f"write_{format}"), "out", inline=True)
+    with pytest.raises(jr.TaskError, match=r"3 rows .*min_rows = 4"):
+        write(min_rows=4)
+    write(min_rows=3)
+    assert ids_in(getattr(jr, f"read_{format}")("out")) == sorted({0, 1, 2, 3} - {bad_id})
+
+
 def test_check_reads_new_files_that_output_rules_out_and_records_none() -> None:
     deliver("in/region=eu/a.csv", "id\n1\n")
     deliver("in/region=us/a.csv", "id\n2\n")
