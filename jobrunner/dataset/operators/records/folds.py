@@ -76,7 +76,11 @@ class AggregateField(msgspec.Struct, frozen=True):
         fix = ""
         is_name = self.field.startswith(("'", '"'))
         if isinstance(value, str) and is_name and not _takes_text(self.reducer):
-            fix = f'; to read a CSV column as numbers, pass types={{"{self.field[1:-1]}": "int64"}} or "float64"'
+            name = self.field[1:-1]
+            fix = (
+                f'; to read a CSV column as numbers, pass types={{"{name}": "int64"}} or "float64"'
+                f'; for other text, use jr.col("{name}").cast("float64")'
+            )
         elif not self.field and (row := as_row(value)) is not None:
             example = next(iter(row), "x")
             fix = f'; name a field, as in {kind}(field="{example}")'
