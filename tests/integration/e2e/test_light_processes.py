@@ -65,7 +65,7 @@ def test_daemons_validate_edited_settings_in_a_child_process(tmp_path: Path, env
         assert importers(tmp_path) == []
 
         file = cluster.directory / "cluster.toml"
-        file.write_text(file.read_text().replace("queue_max = 512", "queue_max = 100"))
+        file.write_text(file.read_text() + "\n[worker]\nqueue_max = 100\n")
         cluster.kill_worker()
         cluster.kill_master(0)
         cluster.start_missing()
