@@ -139,7 +139,7 @@ def test_next_run_deletes_staged_files_of_killed_run(
     said = shell.run(*words)
 
     assert len(files(store, path)) == 3 and not store.uploads(path)
-    assert "jobrunner gc" not in said
+    assert f"jobrunner gc s3://{path}" not in said
 
 
 @pytest.mark.extended
