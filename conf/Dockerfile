@@ -3,12 +3,12 @@
 #   docker build -f conf/Dockerfile --target ray -t registry.example/jobrunner-ray:latest .
 # Dependencies have the versions in uv.lock. To add those of your jobs, derive an image and run `pip install` in it.
 # Clients must use the same minor version of Python as the image.
-ARG PYTHON_VERSION=3.11
+ARG PYTHON_VERSION=3.14
 
 FROM python:${PYTHON_VERSION}-slim-bookworm AS build
 ARG EXTRAS=tls
 ENV UV_PROJECT_ENVIRONMENT=/opt/jobrunner UV_COMPILE_BYTECODE=1 UV_NO_CACHE=1 UV_PYTHON_DOWNLOADS=never
-RUN pip install --no-cache-dir uv==0.13.15 && python -m venv /opt/jobrunner
+RUN pip install --no-cache-dir uv==0.14.1 && python -m venv /opt/jobrunner
 WORKDIR /src
 COPY pyproject.toml uv.lock README.md LICENSE ./
 COPY jobrunner jobrunner

@@ -3,7 +3,7 @@
 # Needs uv, which the extra test-all installs.
 #
 #     tests/smoke_wheel.sh PYTHON [OPTION OF uv pip install...]
-#     tests/smoke_wheel.sh python3.11 --resolution lowest-direct
+#     tests/smoke_wheel.sh python3.14 --resolution lowest-direct
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 python=$("${1:?usage: $0 PYTHON [OPTION OF uv pip install...]}" -c 'import sys; print(sys.executable)')

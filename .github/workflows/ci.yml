@@ -26,13 +26,17 @@ jobs:
         part: [quick, lint, environments, unit, contract, simulation, faults, integration]
     # Hosted runners are not root. .ci/run needs root to install Debian's servers and to create network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4 # For the Azure emulator.
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-java@v4 # For Hadoop, Spark and Iceberg's REST server.
+        with:
+          distribution: temurin
+          java-version: 25
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -49,7 +53,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

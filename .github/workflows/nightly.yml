@@ -19,13 +19,17 @@ jobs:
         part: [environments, unit, contract, simulation, faults, integration]
     # Hosted runners are not root. .ci/run needs root to install Debian's servers and to create network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4 # For the Azure emulator.
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-java@v4 # For Hadoop, Spark and Iceberg's REST server.
+        with:
+          distribution: temurin
+          java-version: 25
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -14,12 +14,12 @@ from jobrunner.support.errors import SpecError
 
 NOT_ON_PYPI = "the name jobrunner on PyPI belongs to an unrelated project"
 
-_ARROW_27 = ("pyarrow>=27", "numpy>=2")
+_ARROW_27 = "pyarrow>=27"
 # A test compares these tables with pyproject.toml.
 DEPENDENCIES = (
-    "pyarrow>=18", "numpy>=1.26", "fsspec>=2024.12", "pydantic>=2.7", "msgspec>=0.23", "aiohttp>=3.14.1",
-    "yarl>=1.17", "prometheus-client>=0.22", "aiohttp-sse>=3.0", "uvloop>=0.19", "isal>=1.6", "lz4>=4.3.2",
-    "cloudpickle>=3.0", "typer>=0.19,<0.29", "psutil>=5.9.4", "rich>=13.7", "uv>=0.13", "packaging>=23", "tomli-w>=1",
+    "pyarrow>=22", "numpy>=2.3.2", "fsspec>=2024.12", "pydantic>=2.12", "msgspec>=0.23", "aiohttp>=3.14.1",
+    "yarl>=1.17", "prometheus-client>=0.22", "aiohttp-sse>=3.0", "uvloop>=0.22.1", "isal>=1.8", "lz4>=4.4.5",
+    "cloudpickle>=3.1.2", "typer>=0.37", "psutil>=5.9.4", "rich>=13.7", "uv>=0.13", "packaging>=23", "tomli-w>=1",
     "threadpoolctl>=3.5",
 )  # fmt: skip
 REQUIREMENTS = {
@@ -31,21 +31,17 @@ REQUIREMENTS = {
     "hdfs": ("hdfs-native>=0.14.7", "requests>=2.31"),
     "sftp": ("paramiko>=5.1",),
     "avro": ("fastavro>=1.14",),
-    "orc": ("pyorc>=0.12", *_ARROW_27),
+    "orc": ("pyorc>=0.12", _ARROW_27),
     "warc": ("warcio>=1.8.2",),
     "polars": ("polars>=2.2,<2.3",),
-    "delta": ("deltalake>=1.7", *_ARROW_27),
-    "iceberg": ("pyiceberg[snappy,sql-sqlite]>=0.12,<0.13", *_ARROW_27),
-    "postgresql": ("psycopg[binary]>=3.3.11", *_ARROW_27),
-    "sqlite": _ARROW_27,
+    "delta": ("deltalake>=1.7", _ARROW_27),
+    "iceberg": ("pyiceberg[snappy,sql-sqlite]>=0.12,<0.13", _ARROW_27),
+    "postgresql": ("psycopg[binary]>=3.3.11", _ARROW_27),
+    "sqlite": (_ARROW_27,),
     "zookeeper": ("kazoo>=2.11",),
     "etcd": ("etcd3gw>=2.8",),
     "consul": ("py-consul>=1.8",),
-    "mrjob": (
-        "mrjob==0.7.4",
-        'standard-distutils>=3.11.9; python_version >= "3.12"',
-        'standard-pipes>=3.13; python_version >= "3.13"',
-    ),
+    "mrjob": ("mrjob==0.7.4", "standard-distutils>=3.11.9", "standard-pipes>=3.13"),
 }
 
 

@@ -106,7 +106,7 @@ def public_methods(cls: Class) -> Class:
 def adopt_user_frames(error: JobrunnerError, cause: BaseException) -> None:
     """If `cause` has passed through user code, chain it to `error`, and end the traceback of `error` in that code.
 
-    A post-mortem debugger starts in the last frame of a traceback, and before Python 3.13 it cannot follow a chain.
+    A post-mortem debugger starts in the last frame of a traceback.
     """
     entry = cause.__traceback__
     while entry is not None and _is_internal_frame(entry.tb_frame):

@@ -6,10 +6,7 @@ from pathlib import Path
 
 import pytest
 
-ALIASES = {
-    False: "from typing_extensions import TypeAliasType\nCents = Pair = TypeAliasType('Cents', int)",
-    True: "type Cents = int | list[Cents] | Sale\ntype Pair[T] = tuple[T, T]",
-}
+ALIASES = "type Cents = int | list[Cents] | Sale\ntype Pair[T] = tuple[T, T]"
 IMPORTS = "{lazy}import xml.dom.minidom\n{lazy}from shop.rates import VAT\nNOTHING = {sentinel}"
 PROGRAM = """
 import gc
@@ -40,7 +37,7 @@ def test_program_in_a_package(tmp_path: Path, condition: str) -> None:
     imports = IMPORTS.format(lazy="", sentinel="object()")
     if sys.version_info >= (3, 15):
         imports = IMPORTS.format(lazy="lazy ", sentinel="sentinel('NOTHING')")
-    program = "\n".join([imports, ALIASES[sys.version_info >= (3, 12)], PROGRAM.format(condition=condition)])
+    program = "\n".join([imports, ALIASES, PROGRAM.format(condition=condition)])
     (tmp_path / "shop").mkdir()
     for name, text in {"__init__": "", "rates": "VAT = 2", "daily": program}.items():
         (tmp_path / "shop" / f"{name}.py").write_text(text)
@@ -68,21 +65,21 @@ class Price:
     tax: Tax
 
 class Pair(NamedTuple):
-    both: {hint}
+    both: Sequence[int]
 
 @dataclass
-class Row{bounded}:
-    values: {hint}
+class Row[T: Sequence]:
+    values: Sequence[int]
 
 @contextlib.contextmanager
-def paired(values: {hint}):
+def paired(values: Sequence[int]):
     yield Pair(values)
 
 class Parse:
-    def __init__(self, extra: {hint} = ()):
+    def __init__(self, extra: Sequence[int] = ()):
         self.extra = extra
 
-    def __call__(self, text: str, unused: {hint} = ()) -> Row:
+    def __call__(self, text: str, unused: Sequence[int] = ()) -> Row:
         # The annotations decide that the texts become numbers.
         price = msgspec.convert(dict(cents=text, tax=dict(percent="7")), Price, strict=False)
         with paired([price.cents, price.tax["percent"]]) as pair:
@@ -96,10 +93,8 @@ if {condition}:
 
 @pytest.mark.parametrize("condition", ["True", "__name__ == '__main__'"], ids=["notebook", "guard"])
 def test_annotations_reach_workers_even_with_undefined_names(tmp_path: Path, condition: str) -> None:
-    hint = "Sequence[int]" if sys.version_info >= (3, 14) else "'Sequence[int]'"
-    bounded = "[T: Sequence]" if sys.version_info >= (3, 12) else ""
     program = tmp_path / "program.py"
-    program.write_text(ANNOTATED.format(hint=hint, bounded=bounded, condition=condition))
+    program.write_text(ANNOTATED.format(condition=condition))
     subprocess.run([sys.executable, program], cwd=tmp_path, check=True, timeout=120)
 
 

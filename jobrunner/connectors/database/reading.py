@@ -21,7 +21,6 @@ from jobrunner.data.formats.inputs import ScanSelection, TableScan
 from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
 from jobrunner.data.formats.scans import ColumnTest, ScanFilter
 from jobrunner.support.errors import BadInput, SpecError, StorageFailed
-from jobrunner.support.extras import install_command
 
 
 class _SplitQuery(msgspec.Struct, frozen=True):
@@ -36,8 +35,6 @@ class _SplitQuery(msgspec.Struct, frozen=True):
 @contextmanager
 def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[DatabaseSource]:
     """Connect for reading. Driver errors, including those raised in the `with` block, become DatabaseError."""
-    if not hasattr(pa, "json_"):
-        raise SpecError(f"the format Database needs a newer pyarrow: {install_command(address.kind)}")
     if address.kind == "postgresql":
         from jobrunner.connectors.database.postgresql_source import open_source as connect
     else:

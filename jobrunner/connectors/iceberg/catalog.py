@@ -165,16 +165,8 @@ def _location_of(url: str) -> str:
 
 
 class IcebergCatalog(LakehouseTable):
-    _connected_catalog: Catalog | None = None
-
-    @property
+    @cached_property
     def _catalog(self) -> Catalog:
-        """The catalog. With `cached_property`, a hung request would hold a lock for all instances (Python 3.11)."""
-        if self._connected_catalog is None:
-            self._connected_catalog = self._connect()
-        return self._connected_catalog
-
-    def _connect(self) -> Catalog:
         properties = dict(self.address.catalog)
         name = properties.pop("name")
         host_config = trusted_config().get_catalog_config(name) or {}
@@ -200,7 +192,7 @@ class IcebergCatalog(LakehouseTable):
             return None
         try:
             table = self._load_table()
-        except (NoSuchTableError, NoSuchNamespaceError):
+        except NoSuchTableError, NoSuchNamespaceError:
             return None
         except (ValidationError, ValueError) as error:
             match = _UNKNOWN_TYPE.search(str(error))

@@ -241,7 +241,6 @@ def _add(left: Any, right: Any) -> Any:
     except OverflowError:
         # numpy refuses to add a very large Python int to an array of ints.
         kinds = (_numpy_kind(left), _numpy_kind(right))
-        # Older versions of numpy wrap around instead, which is detected below.
         if "m" in kinds:
             raise TypeError("the sum does not fit in timedelta64; use a coarser unit") from None
         if "i" not in kinds:

@@ -6,10 +6,10 @@ The client builds the bundle and only worker processes open it. It is opaque to 
 import functools
 import io
 import pickle
-import sys
 import traceback
 import weakref
 import zlib
+from annotationlib import Format, ForwardRef
 from collections import ChainMap
 from collections.abc import Callable
 from types import CodeType, FunctionType
@@ -219,7 +219,7 @@ def reduce_validated_call(value: Any) -> Any:
 
 
 def _reduce_cached_property(cached: "functools.cached_property[Any]") -> Any:
-    """Pickle a cached property without the unpicklable lock that it holds in Python 3.11."""
+    """Pickle a cached property as its function and name. Stored jobs and fingerprints have this form."""
     return _make_cached_property, (cached.func, cached.attrname)
 
 
@@ -249,9 +249,16 @@ def _reduce_weak_dict(dictionary: Any) -> Any:
     return type(dictionary), (dict(dictionary),)
 
 
+def _reduce_forward_reference(reference: ForwardRef) -> tuple[Callable[[str], ForwardRef], tuple[str]]:
+    """Pickle only the text of an annotation. Its state includes the namespaces of its class and module."""
+    constructor = functools.partial(ForwardRef, module=reference.__forward_module__)
+    return constructor, (reference.evaluate(format=Format.STRING),)
+
+
 REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
     {
         CodeType: _reduce_code,
+        ForwardRef: _reduce_forward_reference,
         TypeVar: _reduce_type_variable,
         functools.cached_property: _reduce_cached_property,
         weakref.WeakKeyDictionary: _reduce_weak_dict,  # functools.singledispatch uses one.
@@ -259,13 +266,3 @@ REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
     },
     cloudpickle.Pickler.dispatch_table,
 )
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, ForwardRef
-
-    def _reduce_forward_reference(reference: ForwardRef) -> tuple[Callable[[str], ForwardRef], tuple[str]]:
-        """Pickle only the text of an annotation. Its state includes the namespaces of its class and module."""
-        constructor = functools.partial(ForwardRef, module=reference.__forward_module__)
-        return constructor, (reference.evaluate(format=Format.STRING),)
-
-    REDUCERS[ForwardRef] = _reduce_forward_reference

@@ -219,7 +219,7 @@ class MasterSession:
                 response = await self._masters.call(
                     heartbeat, deadline_s=self._heartbeat_s, timeout_s=self._heartbeat_s
                 )
-            except (SessionEnded, Denied):
+            except SessionEnded, Denied:
                 raise
             except (ClusterUnavailable, RequestRefused) as error:
                 logger.debug("heartbeat: %s", error)
@@ -230,7 +230,6 @@ class MasterSession:
                 self._core.leader(response.epoch)
                 self._heartbeat_s = response.heartbeat_ms / 1000 or self._heartbeat_s
 
-            # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_s):
                     await self._heartbeat_due.wait()
@@ -362,7 +361,7 @@ class MasterSession:
         while True:
             try:
                 response = await self._masters.call(message)
-            except (SessionEnded, Denied, DirectoryCopied):
+            except SessionEnded, Denied, DirectoryCopied:
                 raise
             except (ClusterUnavailable, RequestRefused) as error:
                 logger.warning("%s: %s", type(message).__name__, error)

@@ -32,7 +32,6 @@ import msgspec
 
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.runtime import ipc
-from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.streams import flush_stdio
@@ -77,31 +76,13 @@ def start_fork_server(
 
     Call this before the process has an event loop or threads. With `one_job`, the agent keeps no spare fork server
     ready for a second job. The server is a fresh interpreter unless `may_fork` is set: a fork starts sooner, but
-    inherits this process's hash seed and modules. `preload` names modules to import instead of JOB_MODULES. Raises
-    SpecError if the installed pyarrow and numpy are incompatible.
+    inherits this process's hash seed and modules. `preload` names modules to import instead of JOB_MODULES.
     """
-    _check_numpy()
     agent_end, server_end = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, server_end, preload))
     pid = portability.start_process(main, may_fork=may_fork)
     server_end.close()
     return ForkServerHandle(agent_end, pid, one_job)
-
-
-def _check_numpy() -> None:
-    """Reject pyarrow 26 or later with numpy 1. pyarrow would fail to import, but does not declare the conflict."""
-    numpy = find_spec("numpy")
-    if numpy is None or os.path.isdir(os.path.join(os.path.dirname(numpy.origin or ""), "strings")):
-        # Only numpy 2 has `numpy.strings`. Returning early avoids the slow import below.
-        return
-    from importlib.metadata import PackageNotFoundError, version
-
-    with contextlib.suppress(PackageNotFoundError):
-        if version("numpy").startswith("1.") and int(version("pyarrow").partition(".")[0]) >= 26:
-            raise SpecError(
-                f"pyarrow {version('pyarrow')} does not work with numpy {version('numpy')}: "
-                "pip install 'pyarrow<26', or pip install 'numpy>=2'"
-            )
 
 
 def take_stdio(out: int, err: int) -> None:

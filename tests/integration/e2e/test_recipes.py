@@ -164,6 +164,7 @@ def test_each_shop_keeps_its_two_largest_sales(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("either_way")
 def test_sketches_estimate_distinct_counts_and_quantiles(tmp_path: Path) -> None:
+    pytest.importorskip("datasketches", reason="it has no wheel for Python 3.14, and its build clones from GitHub")
     names = read(RECIPES / "sketches.md", tmp_path)
     rows = jr.from_items([{"id": 2**63 + n % 10_000, "n": n} for n in range(20_000)])
     summary = rows.aggregate(ids=names["ApproxDistinct"]("id"), high=names["ApproxQuantile"]("n", 0.9))

@@ -86,22 +86,6 @@ def test_fork_failure_is_reported_and_fork_server_survives(monkeypatch: pytest.M
     theirs.close()
 
 
-def test_new_pyarrow_with_numpy_1_is_rejected_before_forking(tmp_path: Path) -> None:
-    """pip installs this combination without a warning. Workers would crash, and the job would report it as a memory
-    problem.
-    """
-    for name, version in (("numpy", "1.26.4"), ("pyarrow", "26.0.0")):
-        (tmp_path / f"{name}-{version}.dist-info").mkdir()
-        (tmp_path / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
-        (tmp_path / f"{name}.py").write_text("raise ImportError")
-    command = [sys.executable, "-m", "jobrunner", "run", "examples/wordcount.py", "LICENSE"]
-    env = {**os.environ, "PYTHONPATH": str(tmp_path)}
-    result = subprocess.run(
-        command, capture_output=True, text=True, env=env, cwd=Path(__file__).parents[3], check=False
-    )
-    assert result.returncode == 2 and "pip install 'pyarrow<26'" in result.stderr, result.stderr
-
-
 IMPORTS_NUMPY = """
 import os, sys
 from jobrunner.support.system import portability
@@ -114,9 +98,7 @@ print(has.get("X86_V4", has["AVX512_SKX"]), "NPY_DISABLE_CPU_FEATURES" in os.env
 """
 
 
-@pytest.mark.skipif(
-    not (Path(np.__file__).parents[1] / "numpy.libs").is_dir() or np.__version__ < "2", reason="needs numpy 2's wheel"
-)
+@pytest.mark.skipif(not (Path(np.__file__).parents[1] / "numpy.libs").is_dir(), reason="needs numpy's wheel")
 def test_numpy_has_no_avx_512_on_zen_4(tmp_path: Path) -> None:
     (tmp_path / "cpus").write_text("vendor_id\t: AuthenticAMD\ncpu family\t: 25\nflags\t\t: avx2 avx512f\n\n")
     command = [sys.executable, "-W", "error", "-c", IMPORTS_NUMPY, str(tmp_path / "cpus")]

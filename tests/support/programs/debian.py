@@ -1,5 +1,6 @@
-"""A small Debian with Python and systemd, for hosts to boot and for images to build on. Needs root."""
+"""A small Debian with Python and systemd, for hosts to boot and for images to build on. Needs root and micromamba."""
 
+import sys
 from pathlib import Path
 
 from tests.support.programs.downloads import built
@@ -7,12 +8,17 @@ from tests.support.programs.privileges import ISOLATED
 
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _BOOTSTRAP = f"""
 unset SSL_CERT_FILE TMPDIR
 rm -rf root
 mkdir -p root/etc/dpkg/dpkg.cfg.d
 echo force-unsafe-io > root/etc/dpkg/dpkg.cfg.d/unsynced
-debootstrap --variant=minbase --include=python3-venv,python3-pip,systemd,sudo bookworm root
+debootstrap --variant=minbase --include=ca-certificates,systemd,sudo bookworm root
+# This Debian's own Python is too old.
+CONDA_PKGS_DIRS=$PWD/packages micromamba create -q -y -c conda-forge -p root/usr/local --relocate-prefix /usr/local \\
+    python={_PYTHON} pip
+rm -rf packages
 # This machine may reach PyPI through a proxy with its own CA.
 cp {CA_BUNDLE} root{CA_BUNDLE}
 """

@@ -15,10 +15,8 @@ mount -t tmpfs caches /var/lib
 base=$(buildah from scratch)
 root=$(buildah mount "$base")
 cp -a "$debian/." "$root"
-rm "$root"/usr/lib/python3*/EXTERNALLY-MANAGED
-ln -s /usr/bin/python3 "$root/usr/local/bin/python"
 buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin --env={{PIP_CERT,SSL_CERT_FILE}}={CA_BUNDLE} "$base"
-buildah commit --quiet --rm "$base" python:3.11-slim-bookworm
+buildah commit --quiet --rm "$base" python:3.14-slim-bookworm
 
 buildah build --isolation chroot --pull-never --file "$checkout/conf/Dockerfile" --tag jobrunner "$checkout"
 """

@@ -35,9 +35,6 @@ _ENVIRONMENTS_MAX = 10
 _TIMEOUT_S = 1800.0
 _ERROR_LINES_MAX = 12
 
-# Later versions need numpy 2, but do not declare it.
-ARROW_FOR_NUMPY_1 = "pyarrow>=18,<26"
-
 
 def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conflict: Callable[[], None]) -> None:
     """Make a job's requirements importable in this process. Raises SpecError with uv's error on failure.
@@ -116,8 +113,6 @@ def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]
         (directory / "excluded.txt").write_text("jobrunner")
         options = ["--constraints=supported.txt", "--excludes=excluded.txt"]
     run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
-    if any(_site_packages(directory).glob("numpy-1.*")):
-        run_uv([*install, "--no-deps", ARROW_FOR_NUMPY_1], directory, locks)
 
     worker_packages = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
     # Interpreters that tasks start find the worker's packages through this file.

@@ -35,9 +35,6 @@ JOBRUNNER_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.
 _STDLIB_DIRECTORY = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED_MARKERS = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
 
-# Keyed by pid, because a forked child may inherit a held lock.
-_parse_locks: "dict[int, threading.Lock]" = {}
-
 
 def is_installed(file: str) -> bool:
     """Return True if the file belongs to the standard library, an installed package or jobrunner."""
@@ -169,7 +166,7 @@ def _register_source(file: str, source: bytes) -> None:
     try:
         # `splitlines` would also split at form feeds.
         lines = io.StringIO(decode_source(source)).readlines()
-    except (SyntaxError, UnicodeDecodeError):
+    except SyntaxError, UnicodeDecodeError:
         return
 
     # Without an mtime, linecache never checks the file.
@@ -265,8 +262,8 @@ def _may_change_files(statement: ast.stmt) -> bool:
 
 
 def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
-    """Call `ast.parse` under a lock, because it is not thread-safe in Python 3.11.5 to 3.11.7."""
-    with _parse_locks.setdefault(os.getpid(), threading.Lock()), gc_paused(freezes=False):
+    """Parse a module without garbage collections, which would scan its many nodes again and again."""
+    with gc_paused(freezes=False):
         return ast.parse(source, path)
 
 

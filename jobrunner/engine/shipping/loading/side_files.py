@@ -149,9 +149,8 @@ def _unpack(archive: SideFile, path: str) -> None:
                     os.chmod(extracted, 0o755)
     else:
         with tarfile.open(packed) as tar:
-            # Archived virtual environments contain links to outside files. Filters require Python 3.11.4.
-            tar.extraction_filter = getattr(tarfile, "tar_filter", None)
-            tar.extractall(path)
+            # Archived virtual environments contain links to outside files. The default filter refuses those.
+            tar.extractall(path, filter="tar")
     os.unlink(packed)
     for directory, _, _ in os.walk(path):
         # Only root could empty a read-only directory.

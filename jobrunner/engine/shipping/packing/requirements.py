@@ -21,7 +21,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements, SideFile
 from jobrunner.engine.shipping.distributions import jobrunner_requirements, normalized
-from jobrunner.engine.shipping.loading.environment import ARROW_FOR_NUMPY_1, run_uv
+from jobrunner.engine.shipping.loading.environment import run_uv
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import NOT_ON_PYPI, REQUIREMENTS, is_jobrunner
 
@@ -54,7 +54,7 @@ class RequirementsReader:
             name = "pylock.toml"
             try:
                 text = self._read_lock_file(file)
-            except (tomllib.TOMLDecodeError, KeyError, TypeError):
+            except tomllib.TOMLDecodeError, KeyError, TypeError:
                 raise SpecError(f"requirements: {file} is not a valid uv.lock or pylock.toml") from None
         else:
             text = "\n".join(self._expand_lines([f"-r {file}"], file.parent, _DEPTH_MAX))
@@ -147,8 +147,6 @@ class RequirementsReader:
         extras = [required_extra(unwrapped(source.format)) for source in job.sources]
         extras += [required_extra(format) for format in job.outputs.values()]
         needed = [line for extra in extras if extra for line in REQUIREMENTS[extra.name]]
-        if self.pins.get("numpy", "").startswith("1."):
-            needed.append(ARROW_FOR_NUMPY_1)
         for supported in jobrunner_requirements(needed, replaced=self.pins):
             version = self.pins.get(supported.name)
             if version and not supported.specifier.contains(version, prereleases=True):

@@ -706,7 +706,7 @@ class _LimitedBuffer(io.BytesIO):
 
 
 def _reduce_alias(alias: Any) -> tuple[object, ...]:
-    if alias.__type_params__ or sys.version_info < (3, 12):
+    if alias.__type_params__:
         cls: Any = type(alias)
         return partial(cls, type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
 

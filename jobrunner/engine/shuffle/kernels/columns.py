@@ -55,8 +55,6 @@ _ENCODED_LENGTH_MAX = 1 << 26
 # A larger mutable container is pickled immediately, so that its size is known.
 _FLAT_ITEMS_MAX = 64
 
-_concat_batches = getattr(pa, "concat_batches", None)  # New in pyarrow 19.
-
 
 def make_rows(keys: pa.Array, values: pa.Array, originals: pa.Array | None = None) -> pa.RecordBatch:
     if originals is None or not column_bytes(originals):
@@ -285,9 +283,8 @@ def concat_rows(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
         return batches[0]
 
     # A merge joins many small slices, so the cost of each matters.
-    if _concat_batches is not None:
-        with contextlib.suppress(pa.ArrowInvalid):  # The schemas differ.
-            return make_rows(*_concat_batches(list(batches)).columns)
+    with contextlib.suppress(pa.ArrowInvalid):  # The schemas differ.
+        return make_rows(*pa.concat_batches(list(batches)).columns)
     keys = concat_keys([keys_of(rows) for rows in batches])
     values = concat_values([rows.column(1) for rows in batches])
     return keys.with_values(values)

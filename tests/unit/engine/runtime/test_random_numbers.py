@@ -4,7 +4,6 @@ import random
 import subprocess
 import sys
 
-import numpy as np
 import pytest
 
 from jobrunner.engine.functions.random_numbers import seed_task, used_generators
@@ -32,7 +31,6 @@ def test_numpy_numbers_do_not_depend_on_import_time() -> None:
     assert during == before != other
 
 
-@pytest.mark.skipif(np.__version__.startswith("1."), reason="numpy 1 always imports numpy.random")
 def test_seeding_does_not_load_numpy_random() -> None:
     """The import would cost each slot 30 ms for a module that most jobs never use."""
     program = f"import sys, numpy; seed_task({_TASK.format(3)}); print('numpy.random' in sys.modules)"
