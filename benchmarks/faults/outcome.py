@@ -45,7 +45,7 @@ def read_view(output: Path, *, rows: int, is_delta: bool) -> View:
 
     try:
         ids = _read_ids(output, is_delta=is_delta)
-    except (pa.ArrowInvalid, OSError):
+    except pa.ArrowInvalid, OSError:
         return View(unreadable=100)
 
     distinct_ids = set(ids)

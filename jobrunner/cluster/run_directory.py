@@ -103,7 +103,7 @@ class RunDirectory(msgspec.Struct, frozen=True):
             if self.path.lstat().st_uid != os.getuid():
                 return None
             return msgspec.json.decode(self._marker.read_bytes(), type=RunJob)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return None
 
     def forget_job(self) -> None:

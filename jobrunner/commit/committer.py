@@ -275,7 +275,7 @@ def verify_access_on_refusal(committer: OutputCommitter) -> Iterator[None]:
     """Convert CommitRefused or CorruptData into StagingGone if this host cannot see the job's storage."""
     try:
         yield
-    except (CommitRefused, CorruptData):
+    except CommitRefused, CorruptData:
         committer.prove_access()
         raise
 

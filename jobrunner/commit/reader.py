@@ -365,7 +365,7 @@ def open_output(
     try:
         with open_input(success_path) as file:
             data = file.read()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise NoOutput(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from None
     except OSError as error:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
@@ -500,7 +500,7 @@ def verify_output(url: str) -> VerifyReport:
     try:
         with open_input(success_path) as file:
             manifest = decode_manifest(file.read(), where=success_path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return VerifyReport(path, problems=[f"{success_path} is missing: there is no committed output"])
     except CorruptData as error:
         return VerifyReport(path, problems=[error.message])
@@ -614,7 +614,7 @@ def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]
                 size += len(data)
                 lines += data.count(b"\n")
                 crc = crc32(data, crc)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         yield f"{part.name} is missing"
         return
 

@@ -416,7 +416,7 @@ def _faster_write(write: Write) -> Write:
     try:
         make = cast(Any, json.encoder).c_make_encoder
         encode = make(None, json.JSONEncoder().default, quote, None, ": ", ", ", False, False, True)
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return write
 
     def write_json(key: object, value: object) -> bytes:

@@ -99,7 +99,7 @@ def _parse_since(text: str) -> datetime:
         if unit and amount.isdecimal():
             return datetime.now(UTC) - timedelta(**{unit: int(amount)})
         moment = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         examples = "30m, 2h, 3d, 1w, 2026-11-22 or 2026-11-22T18:00"
         raise SpecError(f"--since must be an age or a time, such as {examples}, not {text!r}") from None
     if moment.tzinfo:

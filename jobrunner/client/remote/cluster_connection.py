@@ -168,7 +168,7 @@ class ClusterConnection:
 
         try:
             started = start(self._loop or self._start_loop())
-        except (ClusterUnavailable, RuntimeError):
+        except ClusterUnavailable, RuntimeError:
             # A closed loop raises RuntimeError.
             coroutine.close()
             self._refuse_if_closed()

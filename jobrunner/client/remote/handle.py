@@ -521,7 +521,7 @@ def _record_at(position: RecordPosition) -> str:
             file.seek(position.offset)
             line = file.readline(_RECORD_BYTES_MAX)
         text = line.decode("utf-8", "ignore" if len(line) == _RECORD_BYTES_MAX else "strict").rstrip("\r\n")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     if not text.isprintable():
         return ""

@@ -187,7 +187,7 @@ class LockHandle:
             await session.execute(release, deadline_s=min(_WITHDRAW_TIMEOUT_S, left_s))
         except LockLost:
             pass
-        except (ClusterUnavailable, RequestRefused):
+        except ClusterUnavailable, RequestRefused:
             session.execute_in_background(release)
         except asyncio.CancelledError:
             session.execute_in_background(release)

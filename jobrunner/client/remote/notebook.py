@@ -110,7 +110,7 @@ def output_html(status: JobStatus) -> str | None:
         if output.job != status.id:
             return None
         table = output.arrow().head(_ROWS)
-    except (JobrunnerError, OSError, ValueError):
+    except JobrunnerError, OSError, ValueError:
         # Arrow's errors are ValueErrors.
         return None
     records = sum(part.records for part in output.parts)

@@ -161,7 +161,7 @@ class LockSession:
             try:
                 await self.execute(operation, deadline_s=self._lease.ttl_s)
                 return
-            except (ClusterUnavailable, RequestRefused):
+            except ClusterUnavailable, RequestRefused:
                 await asyncio.sleep(self._lease.keepalive_s)
 
     def abandon(self) -> None:

@@ -197,5 +197,5 @@ def _wait_for_clean_up(cluster: RemoteCluster, refusal: RequestRefused) -> bool:
     holder = cluster.job(JobId(refusal.fields["job"]))
     try:
         return holder.status().state in ENDED and bool(wait_while_cleaning_up(holder))
-    except (TimeoutError, UnknownJob):
+    except TimeoutError, UnknownJob:
         return False

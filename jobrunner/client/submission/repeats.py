@@ -53,7 +53,7 @@ def unless_repeated(
         _raise_if_committed(request, commit)
         try:
             yield request
-        except (SpecError, IdleRun):
+        except SpecError, IdleRun:
             # Another run may have committed meanwhile, and so created the output.
             clear_planning_cache()
             _raise_if_committed(request, _find_commit(request, settings))

@@ -81,7 +81,7 @@ def this_user() -> str:
     """Return the name under which jobs are submitted by default."""
     try:
         return getpass.getuser()
-    except (OSError, KeyError, ImportError):
+    except OSError, KeyError, ImportError:
         # A container's user may have no name.
         return ""
 

@@ -169,7 +169,7 @@ def is_connected_elsewhere(address: str) -> bool:
     own_host, _, own_port = own_address.rpartition(":")
     try:
         hosts = {socket.gethostbyname(name) for name in (host, own_host)}
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return host != own_host or port != own_port
     are_on_this_machine = all(is_loopback(ip) or ip == ray.util.get_node_ip_address() for ip in hosts)
     return port != own_port or (len(hosts) > 1 and not are_on_this_machine)

@@ -44,7 +44,7 @@ def check_section(section: RaySection) -> None:
         json_setting(section, key)
     try:
         node_directory(section.directory, "node")
-    except (KeyError, ValueError, IndexError):
+    except KeyError, ValueError, IndexError:
         raise SpecError(f"ray.directory may contain only {{node}} and {{uid}}, but is {section.directory!r}") from None
     if not node_directory(section.directory, "node").is_absolute():
         raise SpecError(f"ray.directory must be an absolute path, not {section.directory!r}")

@@ -101,7 +101,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
             return None
         try:
             return text_of(decode_record(self.disk.read(paths.record), where=paths.record).key)
-        except (FileNotFoundError, NotADirectoryError, CorruptData):
+        except FileNotFoundError, NotADirectoryError, CorruptData:
             return None
 
     def _is_published(self, paths: StagingPaths) -> bool:
@@ -124,7 +124,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def _names_in(self, directory: str) -> list[str]:
         try:
             return self.disk.list(directory)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def delete_lone_sentinel(self, job: JobId) -> None:
@@ -142,7 +142,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
             return int(status is not None)
         try:
             return sum(self._count_files(f"{path}/{name}") for name in self.disk.list(path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return 0
 
 

@@ -96,9 +96,9 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
     for _ in range(2):
         try:
             return OutputState(manifest=decode_manifest(disk.read(success_path), where=success_path))
-        except (CorruptData, IsADirectoryError):
+        except CorruptData, IsADirectoryError:
             return OutputState()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
 
         try:

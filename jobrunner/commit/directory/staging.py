@@ -112,7 +112,7 @@ def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
     """Return `commit/<random name>/`, which holds the new output (final/) and the replaced one (old/), or None."""
     try:
         names = disk.list(paths.commit)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     # Some stores move a second setup's directory into `commit`. Only the real instance contains `old`.
     if len(names) > 1:

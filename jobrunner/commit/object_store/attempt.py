@@ -148,7 +148,7 @@ def withdraw_uploads(paths: StorePaths, store: ObjectStore, markers: list[str]) 
     def read(path: str) -> list[StagedObject]:
         try:
             return _begun_decoder.decode(store.read(path)[0])
-        except (FileNotFoundError, msgspec.MsgspecError):
+        except FileNotFoundError, msgspec.MsgspecError:
             return []
 
     batches = map_urls(read, [path for path in markers if path.endswith(".begun")], urls=[paths.url])

@@ -124,5 +124,5 @@ def job_of_staging_path(path: str) -> JobId | None:
     parts = path.split("/")
     try:
         return parse_job_id(parts[parts.index(ROOT) + 1])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None

@@ -191,7 +191,7 @@ class StorePublisher:
         try:
             if not any(self._publish_once() for _ in range(_ROUNDS_MAX)):
                 raise OSError(errno.EAGAIN, "the output keeps changing", self._paths.output)
-        except (CommitRefused, CorruptData):
+        except CommitRefused, CorruptData:
             self._delete_late_records()
             raise
         failpoint("commit.publish.reported")

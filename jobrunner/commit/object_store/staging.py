@@ -180,7 +180,7 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
     def read_winners() -> Sequence[Winner]:
         try:
             return decode_record(store.read(paths.record)[0], where=paths.record).winners
-        except (FileNotFoundError, CorruptData):
+        except FileNotFoundError, CorruptData:
             return ()
 
     winners, files = concurrently(paths.url, read_winners, lambda: store.list_files(paths.attempts))

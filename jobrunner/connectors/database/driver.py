@@ -182,7 +182,7 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         try:
             with _opened(self.connect) as connection, _streamed(connection, statement) as cursor:
                 yield connection, cursor
-        except (JobrunnerError, MemoryError):
+        except JobrunnerError, MemoryError:
             raise
         # Each driver has its own exception classes.
         except Exception as error:

@@ -572,7 +572,7 @@ def _has_unreadable_log(path: str) -> bool:
     """Return True if a local log cannot be listed, which deltalake reports as a missing table."""
     try:
         os.listdir(os.path.join(path, LOG))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except OSError:
         return True

@@ -95,7 +95,7 @@ def _encode_bound(value: Any, data_type: pa.DataType, *, is_upper: bool) -> obje
             return date.fromordinal(_EPOCH.toordinal() + value)
         if pa.types.is_timestamp(data_type):
             return _time_bound(value, data_type, is_upper=is_upper)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         # Engines disagree on the format of years outside 1 to 9999.
         return None
     return None

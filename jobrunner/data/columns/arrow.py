@@ -141,7 +141,7 @@ def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
 
     try:
         return int(batch.nbytes)
-    except (pa.ArrowTypeError, pa.ArrowNotImplementedError):
+    except pa.ArrowTypeError, pa.ArrowNotImplementedError:
         # Arrow cannot measure a slice of a view type.
         return int(batch.get_total_buffer_size())
 
@@ -152,7 +152,7 @@ def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
         return batches
     try:
         return [_concatenate(batches)]
-    except (pa.ArrowInvalid, pa.ArrowCapacityError, pa.ArrowNotImplementedError):
+    except pa.ArrowInvalid, pa.ArrowCapacityError, pa.ArrowNotImplementedError:
         middle = len(batches) // 2
         return join_batches(batches[:middle]) + join_batches(batches[middle:])
 

@@ -356,7 +356,7 @@ def _example(column: pa.Array) -> str:
         return ""
     try:
         shown = non_null[0].as_py()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         shown = column.type
     return f" such as {shown!r:.100}"
 

@@ -248,7 +248,7 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
                 members += 1
             try:
                 text_bytes += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
-            except (OSError, zlib.error, lzma.LZMAError):
+            except OSError, zlib.error, lzma.LZMAError:
                 return 0
             data = stream.unused_data.lstrip(b"\0\r\n")
 

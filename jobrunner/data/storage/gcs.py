@@ -86,7 +86,7 @@ class GcsStore(GenericStore):
     def replace(self, path: str, data: bytes, version: str) -> bool:
         try:
             self._upload(path, data, ifGenerationMatch=version)
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             return False
         return True
 
@@ -94,7 +94,7 @@ class GcsStore(GenericStore):
         bucket, key, _ = self.filesystem.split_path(path)
         try:
             self.call("DELETE", "b/{}/o/{}", bucket, key, path=path, ifGenerationMatch=version)
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             return False
         return True
 

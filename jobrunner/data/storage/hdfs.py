@@ -223,7 +223,7 @@ def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:
     if entry.is_directory:
         try:
             children = tree.list(source)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return RenameResult.GONE
 
     rename_error: OSError | None = None
@@ -266,7 +266,7 @@ def _contains_all(tree: FileTree, directory: str, names: list[str]) -> bool:
         return False
     try:
         return not names or set(names) <= set(tree.list(directory))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

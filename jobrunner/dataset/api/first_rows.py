@@ -76,7 +76,7 @@ def _output_at(url: str) -> Output | None:
         return None
     try:
         return open_output(url)
-    except (NoOutput, CorruptData):
+    except NoOutput, CorruptData:
         # Spark also writes a _SUCCESS file. Input validation reports real problems.
         return None
 

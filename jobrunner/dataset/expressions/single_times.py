@@ -67,7 +67,7 @@ def read_iso(text: str) -> WrittenTime:
             day += timedelta(days=1)
             fields["H"] = 0
         written = _time_of(day, fields, fraction=fraction, offset=parts["z"])
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise invalid from None
 
     if fraction and not parts["S"]:

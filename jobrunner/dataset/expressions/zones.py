@@ -28,7 +28,7 @@ def zone_named(name: str) -> tzinfo:
         return timezone(timedelta(hours=int(sign + hours), minutes=int(sign + minutes)))
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise Mismatch(f'the time zone {name!r} is unknown; write one such as "UTC" or "Europe/Paris"') from None
 
 

@@ -279,7 +279,7 @@ class _FileScan(Scan):
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         try:
             size = self._stored_size(chosen, stored)
-        except (BadInput, BadCompression):
+        except BadInput, BadCompression:
             return None
         if size is None:
             return None

@@ -222,7 +222,7 @@ class _RangeEvaluator:
         schema = pa.schema([(name, column.type) for name, column in zip(columns_in(condition), columns, strict=True)])
         try:
             (result,) = Evaluator([condition]).evaluate(batch_of(columns, self._blocks, schema))
-        except (ExpressionError, RowError):
+        except ExpressionError, RowError:
             return None
         is_valid = numbers_of(result.is_valid()).astype(bool)
         is_true = np.zeros(self._blocks, bool)

@@ -326,7 +326,7 @@ def normalize_key(key: Any) -> Any:
 
     try:
         exact = Fraction(*map(int, key.as_integer_ratio()))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         if key != key:
             return math.nan
         return float(key)

@@ -432,7 +432,7 @@ class _FunctionProxy:
                     self._task.progress()
                     if response is not None:
                         return response
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 time.sleep(_EXIT_POLL_S)
             # A longer gap means that we were suspended.
             waited_s += min(time.monotonic() - began, 2 * PROGRESS_S)

@@ -135,7 +135,7 @@ class _LocalDirectory:
     def names(self, directory: str) -> list[str]:
         try:
             return self._disk.list(f"{self.url}/{directory}")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     @refreshing_once()

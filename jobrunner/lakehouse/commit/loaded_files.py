@@ -414,7 +414,7 @@ class _RecordFiles:
             self._directory.put(self._marker, b"This table has a record of loaded files.\n")
         try:
             used_segments = {link.number for link in self.read_segment(self.segment).links()}
-        except (_DamagedRecordError, LogTooNew):
+        except _DamagedRecordError, LogTooNew:
             # A later job may have replaced the segment. The next load reports real damage, or a newer format.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):

@@ -123,7 +123,7 @@ def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
     """Read and decode a JSON file. Return None if it does not exist. Raises CorruptData or LogTooNew."""
     try:
         return msgspec.json.decode(directory.read(path), type=kind)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except msgspec.MsgspecError as error:
         url = f"{directory.url}/{path}"
@@ -318,7 +318,7 @@ class TableJob:
         failpoint("table.publish.recorded")
         try:
             yield
-        except (CommitRefused, SpecError):
+        except CommitRefused, SpecError:
             # No request was sent.
             self.directory.delete(path)
             raise

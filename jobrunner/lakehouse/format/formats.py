@@ -207,7 +207,7 @@ def stored_address(url: str) -> TableAddress | None:
     try:
         with open_input(f"{url}/{ADDRESS_FILE}") as file:
             address = msgspec.json.decode(file.read(), type=TableAddress)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise SpecError(shown_url(f"{url}/{ADDRESS_FILE} cannot be read: {error}")) from error

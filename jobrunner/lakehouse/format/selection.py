@@ -141,7 +141,7 @@ def _read_footer(file: InputFile) -> Footer | None:
             return Footer(file)
         # The file may be intact, and only the size that the table records be wrong.
         return Footer(stat_input(file.url))
-    except (InputChanged, FileNotFoundError, PermissionError):
+    except InputChanged, FileNotFoundError, PermissionError:
         # The task that reads the file reports the error, unless workers have permissions that this client lacks.
         return None
 

@@ -95,5 +95,5 @@ class ConsulSession:
 def _translate_errors() -> Iterator[None]:
     try:
         yield
-    except (ACLDisabled, ACLPermissionDenied):
+    except ACLDisabled, ACLPermissionDenied:
         raise ExternalLockError("Consul denied permission; check the auth option", is_final=True) from None

@@ -89,7 +89,7 @@ def _translate_errors() -> Iterator[None]:
     except Etcd3Exception as error:
         try:
             text = json.loads(error.detail_text or "")["message"]
-        except (ValueError, KeyError, TypeError):  # No response, or not one from etcd.
+        except ValueError, KeyError, TypeError:  # No response, or not one from etcd.
             raise error from None
         if "lease not found" in text:
             raise ExternalSessionEnded from None

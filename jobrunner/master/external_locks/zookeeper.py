@@ -98,7 +98,7 @@ class ZooKeeperSession:
             raise ExternalSessionEnded
         try:
             return getattr(self._client, f"{call}_async")(*args, **options).get(timeout=CALL_S)
-        except (AuthFailedError, NoAuthError):
+        except AuthFailedError, NoAuthError:
             raise ExternalLockError("ZooKeeper denied permission; check the auth option", is_final=True) from None
 
     def renew(self) -> None:

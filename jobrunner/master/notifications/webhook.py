@@ -85,7 +85,7 @@ def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:
     """
     try:
         key = base64.b64decode(secret.strip().removeprefix(_SECRET_PREFIX), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise SpecError("secret_file must contain whsec_ followed by the key in base64") from None
     signed = f"{id}.{timestamp}.".encode() + body
     return f"v1,{base64.b64encode(hmac.digest(key, signed, hashlib.sha256)).decode()}"

@@ -826,7 +826,7 @@ async def serve_master(
     try:
         check_same_rules(config.settings.cluster, store.identity.rules, config.directory / MEMBER_FILE)
         await check_no_lost_state(config, store)
-    except (CorruptData, SpecError):
+    except CorruptData, SpecError:
         store.close()
         raise
 

@@ -339,7 +339,7 @@ class Channel:
         kind = type(error).__name__
         try:
             data = self._failure_encoder.encode(Failure(request, kind, error.message, error.fields))
-        except (TypeError, ValueError, OverflowError, RecursionError):
+        except TypeError, ValueError, OverflowError, RecursionError:
             # msgpack cannot encode one of the fields.
             data = b""
         if not data or len(data) + _ENVELOPE_BYTES > self.frame_bytes_max:

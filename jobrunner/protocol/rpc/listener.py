@@ -164,7 +164,7 @@ class Listener:
         for _ in range(_ACCEPTS_MAX):
             try:
                 sock, address = self._socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno not in _NO_DESCRIPTOR:

@@ -236,7 +236,7 @@ class RpcServer:
 
         try:
             opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningFrame)
-        except (BadFrame, OSError, msgspec.MsgspecError, ValueError, RecursionError):
+        except BadFrame, OSError, msgspec.MsgspecError, ValueError, RecursionError:
             wire.close()
             return
 

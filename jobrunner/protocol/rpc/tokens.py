@@ -77,7 +77,7 @@ def claims_of(text: str) -> Grant | None:
             expires_s=int(expires, 16),
             owner_uid=int(owner, 16),
         )
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

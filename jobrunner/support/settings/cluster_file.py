@@ -52,7 +52,7 @@ def unedited_settings(text: str) -> Settings | None:
         return None
     try:
         return msgspec.convert(tomllib.loads(body), Settings)
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError):
+    except tomllib.TOMLDecodeError, msgspec.ValidationError:
         return None
 
 

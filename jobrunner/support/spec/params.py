@@ -293,7 +293,7 @@ def _parse_literal(name: str, text: str, types: tuple[type, ...], expected: str)
     for parse in (json.loads, literal_eval):
         try:
             value = parse(text.strip())
-        except (ValueError, SyntaxError, TypeError):
+        except ValueError, SyntaxError, TypeError:
             continue
         if isinstance(value, types):
             return value

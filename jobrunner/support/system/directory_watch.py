@@ -20,7 +20,7 @@ def check_own_directory(file: str, uuid: str) -> None:
     try:
         if uuid.encode() in Path(file).read_bytes():
             return
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         pass
     except OSError:
         return

@@ -18,7 +18,7 @@ def other_writers(path: StrPath) -> str:
     """Describe who else can write to a file or directory, ignoring the permissions of its ancestors."""
     try:
         status = os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     return _other_owner(path, status) or _loose_permissions(path, status)
 
@@ -30,7 +30,7 @@ def other_writers_along(path: StrPath) -> str:
     for entry in (*absolute.parents, absolute, *resolved.parents):
         try:
             status = os.lstat(entry)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if reason := _other_owner(entry, status):
             return reason
@@ -45,7 +45,7 @@ def other_owner(path: StrPath) -> str:
     """Describe who else owns a file, a directory or a link."""
     try:
         status = os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     return _other_owner(path, status)
 

@@ -498,7 +498,7 @@ def descriptor_upper_bound() -> int:
     """Return a number above every open descriptor of this process."""
     try:
         return max(int(name) for name in os.listdir("/proc/self/fd" if LINUX else "/dev/fd")) + 1
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return os.sysconf("SC_OPEN_MAX")
 
 
@@ -559,7 +559,7 @@ def private_bytes(pid: int) -> int:
     try:
         with open(f"/proc/{pid}/statm", "rb") as file:
             _, resident, shared, *_ = file.read().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return max(0, int(resident) - int(shared)) * _PAGE_BYTES
 
@@ -634,7 +634,7 @@ def machine_bytes() -> int:
         if not LINUX:
             return int(psutil.virtual_memory().total)
         sizes = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     for group in _cgroups("memory"):
         sizes += _limits(group, "memory.max") + _limits(group, "memory.limit_in_bytes")

@@ -702,7 +702,7 @@ class Agent:
         """Pass a slot's request for rate limit permits to the leader. Without a leader, tell the slot to ask again."""
         try:
             response = await self._masters.call(request, deadline_s=RESERVE_TIMEOUT_S, timeout_s=RESERVE_TIMEOUT_S)
-        except (ClusterUnavailable, JobEnded):
+        except ClusterUnavailable, JobEnded:
             self._pool.respond(slot, ipc.CallsGranted(_TICK_S, 0))
         except JobrunnerError as error:
             self._pool.respond(slot, ipc.CallsGranted(0.0, 0, str(error)))

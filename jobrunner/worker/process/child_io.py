@@ -75,7 +75,7 @@ class ChildLink(Generic[_T]):
         """Read and dispatch messages. Return whether there may be more."""
         try:
             data = self._socket.recv(_READ_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         except OSError:
             data = b""
@@ -96,7 +96,7 @@ class ChildLink(Generic[_T]):
                     sent = socket.send_fds(self._socket, [data], list(fds))
                 else:
                     sent = self._socket.send(data)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 self._loop.add_writer(self._socket.fileno(), self._write)
                 return
             except OSError:
@@ -169,7 +169,7 @@ class LogPipe:
     def _read(self) -> int:
         try:
             data = os.read(self._fd, _READ_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return 0
         except OSError:
             data = b""

@@ -84,7 +84,7 @@ async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
     async def send(message: msgspec.Struct) -> bool:
         try:
             await masters.call(message, deadline_s=0.3, timeout_s=0.3)
-        except (JobrunnerError, UnicodeEncodeError):
+        except JobrunnerError, UnicodeEncodeError:
             return False
         return True
 

@@ -54,7 +54,7 @@ class World:
             try:
                 with urllib.request.urlopen(request, timeout=0.5) as answer:
                     found.append(msgspec.json.decode(answer.read(), type=MasterInfo))
-            except (OSError, urllib.error.URLError):
+            except OSError, urllib.error.URLError:
                 continue
         return found
 

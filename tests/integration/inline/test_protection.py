@@ -35,7 +35,7 @@ def acl(*, reader, group):
 def set_acl(path, kind, value):
     try:
         os.setxattr(path, f"system.posix_acl_{kind}", value)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("needs POSIX ACLs")
 
 

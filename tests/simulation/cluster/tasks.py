@@ -374,7 +374,7 @@ class Run:
         """Return the outcome of a commit step, or "" if the step has failed the attempt."""
         try:
             return step()
-        except (StorageFailed, CorruptData):
+        except StorageFailed, CorruptData:
             if not self._is_denied(EndCause.STORAGE, 1 << OUTPUT_PATH):
                 self._raise(EndCause.STORAGE)
             return ""

@@ -147,7 +147,7 @@ def committed_entries(directory: Path) -> list[Entry]:
     """Read a master's committed entries from its segment files. The master may be running or dead."""
     try:
         return _read_committed(directory)
-    except (CorruptData, FileNotFoundError):
+    except CorruptData, FileNotFoundError:
         # A running master is writing a record or dropped a segment.
         return _read_committed(directory)
 

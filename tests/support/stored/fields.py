@@ -55,7 +55,7 @@ def decoded_types():
             namespace = vars(importlib.import_module(module))
             try:
                 yield eval(ast.unparse(expression), namespace)
-            except (NameError, TypeError):
+            except NameError, TypeError:
                 # A variable. Its values are among _OTHER_TYPES, or come from the user.
                 continue
 

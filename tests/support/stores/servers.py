@@ -162,7 +162,7 @@ def _running(
             try:
                 make_bucket()
                 break
-            except (http.client.HTTPException, OSError):
+            except http.client.HTTPException, OSError:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)

@@ -36,7 +36,7 @@ async def insist(change: Callable[[MemberId], Awaitable[MemberList]], member: Me
         while True:
             try:
                 return await change(member)
-            except (MemberBehind, QuorumAtRisk, ChangePending):
+            except MemberBehind, QuorumAtRisk, ChangePending:
                 await asyncio.sleep(0.01)
 
 

@@ -171,7 +171,7 @@ def test_transfers_under_load_lose_no_acknowledged_proposal(protocol: type[Engin
                             await driver.propose(add(1))
                         except OutcomeUnknown:
                             unknown.append(done)
-                        except (NotLeader, ClusterUnavailable):
+                        except NotLeader, ClusterUnavailable:
                             pass
                         else:
                             done += 1

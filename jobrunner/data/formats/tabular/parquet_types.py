@@ -99,7 +99,7 @@ def pandas_columns(source: pq.ParquetFile, family: str) -> set[str]:
     try:
         columns = json.loads(source.metadata.metadata[b"pandas"])["columns"]
         return {column["name"] for column in columns if str(column["pandas_type"]).startswith(family)}
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return set()
 
 
@@ -128,7 +128,7 @@ def _annotated_columns(source: pq.ParquetFile) -> Iterator[tuple[str, str]]:
 def _spark_columns(metadata: dict[bytes, bytes]) -> dict[str, SparkType]:
     try:
         return _spark_fields(json.loads(metadata[_SPARK_SCHEMA]))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         # Spark also ignores a schema that it cannot parse.
         return {}
 

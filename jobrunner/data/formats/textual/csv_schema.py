@@ -44,7 +44,7 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
     files = [file for file in files if file.bytes]
     try:
         headers, choices = _headers(options, files, context)
-    except (PermissionError, TaskError):
+    except PermissionError, TaskError:
         # The task that reads the file reports this.
         return
 

@@ -183,7 +183,7 @@ def _first_without_type(name: str, values: Sequence[object], keys: Sequence[obje
     for key, value in zip(keys, values, strict=True):
         try:
             type_of([value])
-        except (ColumnTypeError, RecursionError):
+        except ColumnTypeError, RecursionError:
             return _describe_value(name, key=key, value=value)
     return f"column {name}: one of these values"
 

@@ -243,7 +243,7 @@ class RowBuffer:
             encoder = copy.copy(self._text_encoder) if self.screen else None
             try:
                 column = self._encode(rows, self._text_encoder)
-            except (BadOutput, ColumnTypeError):
+            except BadOutput, ColumnTypeError:
                 if self.screen is None:
                     raise
                 # The types of the bad rows must not reach the manifest.

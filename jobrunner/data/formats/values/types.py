@@ -183,7 +183,7 @@ def _recorded_type(kinds: set[type], values: Sequence[Any]) -> ColumnType | None
         return JSON
     try:
         return type_of(values)
-    except (ColumnTypeError, RecursionError):
+    except ColumnTypeError, RecursionError:
         return MIXED
 
 

@@ -118,7 +118,7 @@ class Chunk(msgspec.Struct):
         try:
             columns = _shared_fields(self.records) | self.computed
             computed = projection.other_columns(columns, lambda _, column: _fields_of(column))
-        except (_UnequalFields, ExpressionError):
+        except _UnequalFields, ExpressionError:
             return None
         return Chunk([{}] * len(self), self.numbers, self.mark, computed=computed, are_dicts=True) if computed else None
 

@@ -60,7 +60,7 @@ def package_digest(name: str) -> PackageDigest:
         if len(files) > _FILES_MAX or sum(map(os.path.getsize, files)) > _BYTES_MAX:
             return PackageDigest(_recorded_digest(name, roots or files))
         contents = {path: Path(path).read_bytes() for path in sorted(files)}
-    except (ImportError, ValueError, OSError):
+    except ImportError, ValueError, OSError:
         # The module has no files, or they are in an archive.
         return PackageDigest()
 

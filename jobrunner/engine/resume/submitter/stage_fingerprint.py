@@ -144,7 +144,7 @@ class JobFingerprinter:
             try:
                 with open(vars(sys.modules["__main__"])["__file__"], "rb") as file:
                     sources.append(file.read())
-            except (KeyError, TypeError, OSError):  # A notebook or a prompt.
+            except KeyError, TypeError, OSError:  # A notebook or a prompt.
                 return True
         return any(map(_SEED_CALL.search, sources))
 
@@ -192,7 +192,7 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
 def _statements(source: bytes) -> list[_Statement]:
     try:
         body = parse_module(source).body
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
     return [_statement(node) for node in body if not is_main_guard(node)]
 

@@ -304,7 +304,7 @@ class ReadObserver:
         self.activity += event != "jobrunner.variable"
         try:
             _HANDLERS[event](self, *arguments)
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             # The arguments are invalid, so the audited call will fail.
             pass
 

@@ -39,7 +39,7 @@ def _serialized(records: list[object] | pa.RecordBatch) -> bytes | memoryview:
         return memoryview(encode_table(records))
     try:
         return msgspec.msgpack.encode(records, enc_hook=_path_as_text)
-    except (TypeError, ValueError, OverflowError, RecursionError):  # For example, an integer of over 64 bits.
+    except TypeError, ValueError, OverflowError, RecursionError:  # For example, an integer of over 64 bits.
         return repr(records).encode(errors="replace")
 
 

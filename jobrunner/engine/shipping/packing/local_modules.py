@@ -222,7 +222,7 @@ class _ModuleSearch:
             return None
         try:
             return PathFinder.find_spec(name, package.submodule_search_locations)
-        except (KeyError, ModuleNotFoundError):
+        except KeyError, ModuleNotFoundError:
             # For a directory without __init__.py, PathFinder expects the parent in sys.modules. The type of its error
             # depends on the version of Python.
             paths = [os.path.join(directory, child) for directory in package.submodule_search_locations]
@@ -322,7 +322,7 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
 def _code_with_imports(source: bytes, file: str) -> Iterable[CodeType]:
     try:
         codes = nested_code(compile(source, file, "exec", dont_inherit=True))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         # Importing the module in a task raises the same error.
         return []
     return [code for code in codes if _may_import(code) or not _DYNAMIC_IMPORTS.isdisjoint(code.co_names)]

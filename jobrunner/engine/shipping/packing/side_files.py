@@ -127,7 +127,7 @@ def directory_of(job: JobGraph) -> str | None:
             definition = type(definition)
         try:
             file = os.path.abspath(inspect.getfile(definition))
-        except (TypeError, OSError):
+        except TypeError, OSError:
             # The function is a built-in or was defined interactively.
             continue
         if os.path.isfile(file) and not Path(file).is_relative_to(_JOBRUNNER_ROOT):

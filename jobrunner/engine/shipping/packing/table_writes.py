@@ -51,7 +51,7 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
 def _top_level_of(source: bytes, file: str) -> list[ast.AST]:
     try:
         return list(_nodes_run_on_import(parse_module(source, file)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         # The file was edited after its import. Workers report the error.
         return []
 

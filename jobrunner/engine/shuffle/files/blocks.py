@@ -388,7 +388,7 @@ def _read_offer(root: Path, path: Path) -> BlockOffer | None:
         with BlockReader(path) as file:
             digest = file.index(range(0)).digest
             description = file.description()
-    except (CorruptData, OSError):
+    except CorruptData, OSError:
         return None
     if block_path(root, description.attempt, description.token) != path:
         return None

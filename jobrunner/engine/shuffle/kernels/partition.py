@@ -162,7 +162,7 @@ class PartitionFunction:
         """Call the function so that equal keys, such as 1 and 1.0, get one reducer even if it uses `str(key)`."""
         try:
             return self._function.call(normalize_key(key), reducers)
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             # The function needs the key's own type, such as a named tuple's fields.
             return self._function.call(key, reducers)
 

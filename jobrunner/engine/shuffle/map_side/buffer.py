@@ -195,7 +195,7 @@ def partial_column(
     try:
         # Treats bools as ints, as sum() does.
         numbers = np.array(array("q", values))
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         if countOf(map(type, values), float) < len(values):
             return value_column(list(map(_start, repeat(reducer), keys, values)))
         numbers = np.array(values, np.float64)
@@ -587,7 +587,7 @@ class GroupBuffer:
                 else:
                     key, value = _checked_pair(pair)
                 values = groups[key]
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 # Not a pair, or a key that cannot be hashed or compared.
                 key, _ = _checked_pair(pair)
                 values = self._group_by_normal_form(key)

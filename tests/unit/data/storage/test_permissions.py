@@ -65,7 +65,7 @@ def test_mask_of_an_acl_is_not_taken_for_the_group(tmp_path: Path) -> None:
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     try:
         os.setxattr(tmp_path, "system.posix_acl_access", acl)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("this file system has no POSIX ACLs")
     assert (mode_of(tmp_path), mode_below(tmp_path)) == (0o775, 0o755)
 

@@ -118,7 +118,7 @@ def misspellings(text: str) -> list[str]:
 def or_none(parse: Callable[[str], object], text: str) -> object:
     try:
         return parse(text)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return None
 
 
