@@ -14,7 +14,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.master.group.backup import Backup, decode_backup, encode_backup
 from tests.support.stored.releases import PREVIOUS, run_script
-from tests.support.stored.samples import unpacked
+from tests.support.stored.samples import unpacked, writer_of
 
 NUMBER = {"format_version": 2}
 FIELD = {"invented_later": True}
@@ -42,7 +42,7 @@ def edit_json(path, change):
 
 @pytest.mark.parametrize("change", [FIELD, pytest.param(NUMBER, marks=pytest.mark.extended)], ids=["field", "number"])
 def test_record_of_loaded_files(change):
-    with unpacked(PREVIOUS, "loads") as place:
+    with unpacked(writer_of(PREVIOUS), "loads") as place:
         (segment,) = place.glob("payments/_jobrunner/table/loaded/*/*")
         data = msgspec.msgpack.encode(change | msgspec.msgpack.decode(segment.read_bytes()[32:]))
         segment.write_bytes(hashlib.sha256(data).digest() + data)
@@ -51,7 +51,7 @@ def test_record_of_loaded_files(change):
 
 
 def test_key_of_a_job_id():
-    with unpacked(PREVIOUS, "output") as place:
+    with unpacked(writer_of(PREVIOUS), "output") as place:
         path = place / "ratios/_SUCCESS"
         manifest = json.loads(path.read_text())
         manifest["key"] |= NUMBER | {"params": "another digest"}
@@ -60,7 +60,7 @@ def test_key_of_a_job_id():
 
 
 def test_key_of_a_job_id_in_a_database():
-    with unpacked(PREVIOUS, "loads") as place:
+    with unpacked(writer_of(PREVIOUS), "loads") as place:
         with closing(sqlite3.connect(place / "shop.db")) as database, database:
             tables = database.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE '%jobs'")
             [(jobs,)] = tables.fetchall()
@@ -69,7 +69,7 @@ def test_key_of_a_job_id_in_a_database():
 
 
 def test_manifest_may_gain_fields_but_not_a_number():
-    with unpacked(PREVIOUS, "output") as place:
+    with unpacked(writer_of(PREVIOUS), "output") as place:
         edit_json(place / "ratios/_SUCCESS", FIELD)
         assert len(list(jr.open_output(place / "ratios"))) == 2
 
@@ -79,14 +79,14 @@ def test_manifest_may_gain_fields_but_not_a_number():
 
 @pytest.mark.parametrize("output", ["counts", pytest.param("payments", marks=pytest.mark.extended)])
 def test_interrupted_commit(output):
-    with unpacked(PREVIOUS, "interrupted-commits") as place:
+    with unpacked(writer_of(PREVIOUS), "interrupted-commits") as place:
         for record in place.rglob("COMMIT.json"):
             edit_json(record, FIELD)
         assert_refused(f"jobrunner recover {output}", place, FIELD)
 
 
 def test_journal_of_finished_work():
-    with unpacked(PREVIOUS, "finished-work") as place:
+    with unpacked(writer_of(PREVIOUS), "finished-work") as place:
         (journal,) = place.glob("cache/jobrunner/finished/*/*.jsonl")
         record = json.dumps(NUMBER | json.loads(journal.read_text().splitlines()[-1][9:])).encode()
         with journal.open("ab") as file:
@@ -95,20 +95,20 @@ def test_journal_of_finished_work():
 
 
 def test_cluster_file():
-    with unpacked(PREVIOUS, "cluster") as place:
+    with unpacked(writer_of(PREVIOUS), "cluster") as place:
         edit_json(place / "cluster/cluster.json", FIELD)
         assert_refused("jobrunner cluster up --dir cluster", place, FIELD)
 
 
 def test_identity_of_a_master():
-    with unpacked(PREVIOUS, "cluster") as place:
+    with unpacked(writer_of(PREVIOUS), "cluster") as place:
         edit_json(place / "cluster/master-0/member.json", FIELD)
         assert_refused("jobrunner master --config cluster/cluster.toml --id 0", place, FIELD)
 
 
 @pytest.mark.parametrize("change", [FIELD, NUMBER], ids=["field", "number"])
 def test_backup(change):
-    with unpacked(PREVIOUS, "cluster") as place:
+    with unpacked(writer_of(PREVIOUS), "cluster") as place:
         path = Path(place, "state.backup")
         backup = decode_backup(path.read_bytes(), "the sample")
         header, image = backup.state[:12], backup.state[12:]

@@ -2,7 +2,6 @@
 
 import json
 import sqlite3
-import sys
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -17,16 +16,17 @@ from jobrunner.support.errors import Denied
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.testing import LocalCluster
 from tests.support.stored.releases import run_script
-from tests.support.stored.samples import releases_with, unpacked
+from tests.support.stored.samples import THIS_PYTHON, unpacked, writers_of
 
 WORDS = {"a": 1, "b": 2, "c": 1}
 
-# Fingerprints and pickles contain bytecode.
-needs_same_python = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="Python 3.11 has written the samples")
+
+def has_this_python(writer):
+    return writer.endswith(THIS_PYTHON)
 
 
-def sample_fixture(name):
-    @pytest.fixture(params=releases_with(name))
+def sample_fixture(name, is_wanted=lambda writer: True):
+    @pytest.fixture(params=list(filter(is_wanted, writers_of(name))))
     def sample(request, monkeypatch):
         with unpacked(request.param, name) as place, monkeypatch.context() as patch:
             patch.chdir(place)
@@ -38,11 +38,12 @@ def sample_fixture(name):
 output = sample_fixture("output")
 interrupted = sample_fixture("interrupted-commits")
 loads = sample_fixture("loads")
-finished_work = sample_fixture("finished-work")
+finished_work = sample_fixture("finished-work", has_this_python)
+work_of_other_python = sample_fixture("finished-work", lambda writer: not has_this_python(writer))
 cluster = sample_fixture("cluster")
 
 
-def test_output_is_read_and_its_job_id_is_repeated(output):
+def test_output_is_read_and_its_job_id_is_repeated(output, request):
     ratios = jr.open_output("ratios")
     assert list(ratios) == [{"ratio": 30}, {"ratio": 20}]
     (kept,) = jr.open_output("ratios", name="bad_records")
@@ -51,7 +52,8 @@ def test_output_is_read_and_its_job_id_is_repeated(output):
     # With another hash seed, the set among the parameters has another order.
     done = run_script("jobrunner verify ratios; PYTHONHASHSEED=2 python ratios.py", output)
     assert done.stdout.splitlines()[-1] == "already committed"
-    assert "other code" not in done.stderr
+    if has_this_python(request.node.callspec.id):
+        assert "other code" not in done.stderr
 
 
 def test_job_id_with_another_set_is_refused(output):
@@ -105,7 +107,6 @@ def forget_installation(store):
         store.write(f"{lineage}/{name}", lines)
 
 
-@needs_same_python
 def test_dataset_resumes_without_repeating_a_call(finished_work):
     forget_installation(DirectoryStore(str(finished_work / "cache/jobrunner/finished")))
     run_script("rm calls; jobrunner run paid.py:dataset --output labels --slots 1 --resume", finished_work)
@@ -113,7 +114,6 @@ def test_dataset_resumes_without_repeating_a_call(finished_work):
     assert sorted(row["label"] for row in jr.open_output("labels")) == ["A", "C"]
 
 
-@needs_same_python
 def test_job_resumes_from_its_signed_checkpoint(finished_work):
     settings = ResumeSection(key_file=str(finished_work / "config/jobrunner/checkpoint.key"))
     checkpoint = str(finished_work / "checkpoints")
@@ -129,7 +129,23 @@ def test_job_resumes_from_its_signed_checkpoint(finished_work):
     assert dict(jr.open_output("counts")) == {"A": 1, "B": 1, "C": 1}
 
 
-def check_state(client):
+@pytest.mark.parametrize(
+    "job", ["paid.py:dataset --output labels", "paid.py:job copied --output counts --checkpoint checkpoints"]
+)
+def test_work_of_another_python_stops_the_run_and_is_kept(work_of_other_python, job):
+    def stored_files():
+        paths = [*Path("cache/jobrunner/finished").rglob("*"), *Path("checkpoints").rglob("*")]
+        return {path: path.read_bytes() for path in paths if path.is_file()}
+
+    before = stored_files()
+    done = run_script(f"rm calls; jobrunner run {job} --resume", work_of_other_python, check=False)
+
+    assert done.returncode == 2 and "They are kept: resume with 0.1.0" in done.stderr
+    assert not Path("calls").exists()
+    assert before and before.items() <= stored_files().items()
+
+
+def check_state(client, writer):
     """Compare the state that both the cluster's directory and its backup hold, and finish the queued jobs."""
     assert [client.kv.get(f"keys/{number}").value for number in range(25)] == [b"value %d" % n for n in range(25)]
     with client.lock("other") as lock:
@@ -139,9 +155,16 @@ def check_state(client):
     status = client.job(monday).status()
     assert (status.state, status.job_id) == ("committed", "monday")
 
-    client.job(Path("queued-job.id").read_text().strip()).wait()
-    assert dict(jr.open_output("queued-job")) == WORDS
+    job = client.job(Path("queued-job.id").read_text().strip())
     dataset = client.job(Path("queued-dataset.id").read_text().strip())
+    if not has_this_python(writer):
+        for queued in (job, dataset):
+            with pytest.raises(jr.TaskError, match="submitted with Python"):
+                queued.wait()
+        return
+
+    job.wait()
+    assert dict(jr.open_output("queued-job")) == WORDS
     with suppress(jr.TaskError):
         dataset.wait()
     if error := dataset.status().error:
@@ -151,27 +174,26 @@ def check_state(client):
         assert [row["square"] for row in jr.open_output("queued-dataset")] == [0, 1, 4]
 
 
-@needs_same_python
-def test_backup_is_restored(cluster):
+def test_backup_is_restored(cluster, request):
     run_script("jobrunner masters restore state.backup --dir restored", cluster)
     with LocalCluster(masters=1, workers=1, slots=1, directory="restored") as restored:
-        check_state(restored.client)
+        check_state(restored.client, request.node.callspec.id)
 
 
-@needs_same_python
 def test_cluster_starts_from_its_directory(cluster, request):
+    writer = request.node.callspec.id
     with LocalCluster(masters=1, workers=1, slots=1, directory="cluster") as started:
         client = started.client
         assert [lock.name for lock in client.locks("report").locks] == ["report"]
         client.drain_worker(0, on=False)
-        check_state(client)
+        check_state(client, writer)
 
         def jobs_for(user):
             addresses = [master.address for master in client.masters()]
             with jr.Client(addresses, token=Path(f"{user}.token").read_text().strip()) as personal:
                 return personal.jobs()
 
-        if request.node.callspec.id == "before-0.1.0":
+        if writer.startswith("before-0.1.0"):
             with pytest.raises(Denied, match="older than jobrunner"):
                 jobs_for("bob")
             return

@@ -2,8 +2,9 @@
 
     python -m tests.support.stored.samples RELEASE [SAMPLE...]
 
-Each sample is a small archive in tests/stored/RELEASE/, with the programs that made it. It is never rewritten. Stored
-data names absolute paths, so a sample is written and opened at one fixed place.
+Each sample is a small archive with the programs that made it, and is never rewritten. Its directory in tests/stored/
+names its *writer*: the release and the version of Python, whose bytecode is in fingerprints and pickles. Stored data
+names absolute paths, so a sample is written and opened at one fixed place.
 """
 
 import fcntl
@@ -18,6 +19,7 @@ from tests.support.stored.releases import ROOT, export, run_script
 
 STORED = ROOT / "tests/stored"
 PROGRAMS = Path(__file__).with_name("programs")
+THIS_PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
 
 # No other test binds this address, so the ports in a sample are free.
 _CLUSTER = """
@@ -83,18 +85,23 @@ def _place_of(sample):
         os.close(lock)
 
 
-def releases_with(sample):
-    """Return the releases that have written a sample, from the newest."""
-    releases = [archive.parent.name for archive in STORED.glob(f"*/{sample}.tar.xz")]
-    return sorted(releases, key=lambda release: (release[0].isdigit(), release), reverse=True)
+def writer_of(release):
+    """Return the name of the samples that a release has written on this version of Python."""
+    return f"{release}-{THIS_PYTHON}"
+
+
+def writers_of(sample):
+    """Return all writers of a sample, from the newest."""
+    writers = [archive.parent.name for archive in STORED.glob(f"*/{sample}.tar.xz")]
+    return sorted(writers, key=lambda writer: (writer[0].isdigit(), writer), reverse=True)
 
 
 @contextmanager
-def unpacked(release, sample):
+def unpacked(writer, sample):
     """Yield the directory of a fresh copy of a sample."""
     with _place_of(sample) as place:
         # Unlike tarfile, tar restores times to the nanosecond, which loads and `resume` compare.
-        run_script(f"tar -xpf {STORED / release / sample}.tar.xz --no-same-owner", place)
+        run_script(f"tar -xpf {STORED / writer / sample}.tar.xz --no-same-owner", place)
         for path in place.rglob("*"):
             # Finished work expires by the time of its directory.
             if path.is_dir():
@@ -111,7 +118,7 @@ def write_sample(sample, package, archive):
 
 
 def main(release, *samples):
-    directory = STORED / release
+    directory = STORED / writer_of(release)
     directory.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as temporary:
         package = export(release, Path(temporary, "release"))
