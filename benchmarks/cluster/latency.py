@@ -59,7 +59,7 @@ def with_jobrunner(trial: Trial) -> Figures:
 def with_pool(trial: Trial) -> Figures:
     import multiprocessing
 
-    with multiprocessing.Pool(CPUS) as pool:
+    with multiprocessing.get_context("fork").Pool(CPUS) as pool:
         return _measure(lambda tasks: sum(pool.map(one, range(tasks), chunksize=1)), trial)
 
 

@@ -13,7 +13,7 @@ from benchmarks.runner.definition import Benchmark, Figures, Side, Trial
 
 
 def write_project(directory: Path, size: int) -> None:
-    pins = [f"pandas=={version('pandas')}", f"numpy=={version('numpy')}", "scikit-learn==1.7.2"]
+    pins = [f"pandas=={version('pandas')}", f"numpy=={version('numpy')}", "scikit-learn==1.10.0"]
     uv = [sys.executable, "-m", "uv", "--quiet", "--directory", str(directory)]
     subprocess.run([*uv, "init", "--bare", "--no-workspace", "--python", sys.executable], check=True)
     subprocess.run([*uv, "add", "--no-sync", "--python", sys.executable, *pins], check=True)

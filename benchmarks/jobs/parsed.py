@@ -106,7 +106,7 @@ def parse_file(path: Path) -> object:
 def with_script(trial: Trial) -> None:
     import pyarrow as pa
 
-    with multiprocessing.Pool(CPUS) as pool:
+    with multiprocessing.get_context("fork").Pool(CPUS) as pool:
         hits = pa.concat_tables(pool.map(parse_file, sorted((trial.data / "logs").iterdir())))
 
     # DuckDB starts threads, so it is imported after the pool has forked.

@@ -47,7 +47,7 @@ def with_jobrunner(trial: Trial) -> None:
 def with_pool(trial: Trial) -> None:
     import multiprocessing
 
-    with multiprocessing.Pool(CPUS) as pool:
+    with multiprocessing.get_context("fork").Pool(CPUS) as pool:
         write_counts(trial, add_counts(pool.imap_unordered(count_file, trial.files)))
 
 

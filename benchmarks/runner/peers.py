@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.runner.definition import CPUS, ROOT, Peer
 
-_ARROW = ("pyarrow==27.0.0", "numpy==2.4.6")
+_ARROW = ("pyarrow==27.0.0", "numpy==2.6.0")
 PANDAS = "pandas==3.1.2"
 _PANDAS = (*_ARROW, PANDAS)
 _MAVEN = ("java", "javac", "mvn")
@@ -16,18 +16,18 @@ _MAVEN = ("java", "javac", "mvn")
 PLAIN_PYTHON = Peer(packages=_ARROW)
 DUCKDB = Peer(packages=("duckdb==2.0.1", *_ARROW))
 POLARS = Peer(packages=("polars==2.2.0",))
-DELTALAKE = Peer(packages=("deltalake==1.7.0", *_ARROW))
-DELTALAKE_WITH_POLARS = Peer(packages=("deltalake==1.7.0", *POLARS.packages))
+DELTALAKE = Peer(packages=("deltalake==1.8.0", *_ARROW))
+DELTALAKE_WITH_POLARS = Peer(packages=("deltalake==1.8.0", *POLARS.packages))
 TABLE_LIBRARIES = Peer(packages=(*DELTALAKE.packages, "pyiceberg[sql-sqlite]==0.12.0"))
 DAFT = Peer(packages=("daft==0.7.26",))
 DAFT_ON_RAY = Peer(packages=("daft[ray]==0.7.26", "ray==2.59.0", "pyarrow==25.0.1"))  # The newest that it allows.
-DATATROVE = Peer(packages=("datatrove==0.10.1", "orjson==3.13.0", "regex==2026.12.32"))
-DASK = Peer(packages=("dask==2026.11.0", "distributed==2026.11.0", *_PANDAS))
+DATATROVE = Peer(packages=("datatrove==0.10.1", "orjson==3.13.0", "regex==2027.1.8"))
+DASK = Peer(packages=("dask==2027.1.0", "distributed==2027.1.0", *_PANDAS))
 # Without aiohttp, the threads of Ray Data race to import a part of fsspec that needs it, and a job fails now and then.
 RAY = Peer(packages=("ray[data]==2.61.0", "aiohttp==3.14.5", *_PANDAS))
 SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("java",))
 # Sail is tested with these versions of its client.
-SAIL = Peer(packages=("pysail==0.7.2", "pyspark-client==4.2.0", "pandas==2.3.3", "pyarrow==24.0.0", "numpy==2.4.6"))
+SAIL = Peer(packages=("pysail==0.7.2", "pyspark-client==4.2.0", "pandas==2.3.3", "pyarrow==24.0.0", "numpy==2.6.0"))
 SPARK_WITH_DELTA = Peer(
     # Delta publishes its jars for an older Spark than the newest.
     packages=("pyspark==4.1.4",),

@@ -15,7 +15,7 @@ from benchmarks.sweep import answers, data, functions, jobs, operations, sources
 from benchmarks.sweep.entries import ENTRIES
 from benchmarks.sweep.sides import with_jobrunner, with_peer
 
-_FORMATS = ("fastavro==1.14.0", "warcio==1.8.2")
+_FORMATS = ("fastavro==1.16.0", "warcio==1.8.2")
 _PEER = Peer(packages=(*peers.DUCKDB.packages, *peers.TABLE_LIBRARIES.packages, peers.PANDAS, *_FORMATS))
 
 # Below this, a ratio mostly compares the starts of two programs.

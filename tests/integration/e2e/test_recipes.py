@@ -254,7 +254,7 @@ def flaky_service() -> Iterator[tuple[str, Counter[int]]]:
 
 @pytest.mark.extended
 def test_similar_documents_get_similar_embeddings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    programs = environment_with("sentence-transformers==6.3.0")
+    programs = environment_with("sentence-transformers==6.4.0")
     monkeypatch.delenv("SSL_CERT_FILE")  # See tests/conftest.py.
     with clone(tmp_path):
         program = "\n".join(text for language, text in blocks(RECIPES / "embeddings.md") if language == "python")
@@ -331,7 +331,7 @@ def check_retry_added_nothing(home: Path) -> None:
 
 @pytest.mark.extended
 def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    programs = environment_with("apache-airflow==3.3.2")
+    programs = environment_with("apache-airflow==3.4.1")
     (port,) = free_ports("127.0.0.1", 1)
     variables = {
         "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",

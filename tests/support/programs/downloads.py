@@ -10,7 +10,7 @@ from pathlib import Path
 
 MODEL_LIBRARIES = (
     "geopandas==1.2.1",
-    "datasets[vision]==5.2.0",
+    "datasets[vision]==5.3.0",
     "ray[data]==2.61.0",
     "tokenizers==1.0.1",
     "trafilatura==2.4.0",
