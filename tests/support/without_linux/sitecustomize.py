@@ -56,6 +56,9 @@ for _module, _names in _MISSING.items():
     for _name in _names:
         vars(_module).pop(_name, None)
 
+# Without sched_getaffinity, the module defines it so.
+os.process_cpu_count = os.cpu_count
+
 # readlink raises no audit event.
 os.readlink = _checked_readlink
 
