@@ -4,6 +4,8 @@ Within a release, a user knows what has changed, and expects those tasks to run 
 may be ours, and the user would pay for all calls again without having changed anything.
 """
 
+import sys
+
 import jobrunner
 from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION
 from jobrunner.support.spelling import option
@@ -11,6 +13,7 @@ from jobrunner.support.spelling import option
 # Names in `Environment.values`. The release is recorded, but is no reason to run a task again.
 RELEASE = "package jobrunner"
 ROWS_FORMAT = "the format of the shuffle"
+PYTHON = "the version of Python"
 
 
 def release_values() -> dict[str, str]:
@@ -19,6 +22,11 @@ def release_values() -> dict[str, str]:
 
 def is_of_other_release(environment: dict[str, str]) -> bool:
     return environment[RELEASE] != jobrunner.__version__
+
+
+def is_of_other_python(environment: dict[str, str]) -> bool:
+    """Compare only the minor version, since workers need not have the submitter's patch release."""
+    return not environment[PYTHON].startswith(f"{sys.version_info.major}.{sys.version_info.minor}.")
 
 
 def refusal(environment: dict[str, str], reason: str) -> str:

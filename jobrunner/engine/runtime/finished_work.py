@@ -573,7 +573,7 @@ def _values_read(result: AttemptResult, own_policies: Set[str], *, has_side_part
 @cache
 def process_environment() -> Environment:
     """Describe this process's interpreter, hash seed, packages and time zone, once the job's code is loaded."""
-    values = {"the version of Python": sys.version.partition(" ")[0]} | upgrades.release_values()
+    values = {upgrades.PYTHON: sys.version.partition(" ")[0]} | upgrades.release_values()
 
     # Python does not reveal a random seed, so compare its effect.
     values[_HASH_SEED] = digest(hash("jobrunner"))

@@ -1,6 +1,7 @@
 """Today's code opens what each release has stored, and continues it. The samples' own programs run unchanged."""
 
 import json
+import platform
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
@@ -92,7 +93,7 @@ def test_load_is_repeated_and_takes_only_the_next_file(loads, kind):
 
 
 def forget_installation(store):
-    """Drop the sample's versions of Python and of other packages, which would rightly prevent reuse."""
+    """Drop the sample's other packages and its patch release of Python, which would rightly prevent reuse."""
     (lineage,) = store.lineages()
     for name in store.names(lineage):
         if not name.endswith(records.JOURNAL):
@@ -102,6 +103,7 @@ def forget_installation(store):
             record = records.decode_record(line)
             if isinstance(record, records.Environment):
                 kept = {key: record.values[key] for key in (upgrades.RELEASE, upgrades.ROWS_FORMAT)}
+                kept[upgrades.PYTHON] = platform.python_version()
                 line = records.encode_records(replace(record, values=kept)).strip()
             lines.append(b"\n" + line)
         store.write(f"{lineage}/{name}", lines)
@@ -140,7 +142,7 @@ def test_work_of_another_python_stops_the_run_and_is_kept(work_of_other_python, 
     before = stored_files()
     done = run_script(f"rm calls; jobrunner run {job} --resume", work_of_other_python, check=False)
 
-    assert done.returncode == 2 and "They are kept: resume with 0.1.0" in done.stderr
+    assert done.returncode == 2 and "they ran on Python 3.11" in done.stderr
     assert not Path("calls").exists()
     assert before and before.items() <= stored_files().items()
 

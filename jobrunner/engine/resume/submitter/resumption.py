@@ -436,6 +436,9 @@ def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", *, ignores_code: 
             continue
         if environment[upgrades.ROWS_FORMAT] != upgrades.release_values()[upgrades.ROWS_FORMAT]:
             raise SpecError(upgrades.refusal(environment, f"{upgrades.ROWS_FORMAT} changed"))
+        # Another Python has other bytecode, so the comparison below would blame the user's functions.
+        if upgrades.is_of_other_python(environment):
+            raise SpecError(upgrades.refusal(environment, f"they ran on Python {environment[upgrades.PYTHON]}"))
         for change in code_changes(run_of(plan), history.runs[last_run], stages, ignores_code=ignores_code):
             own_fix = (
                 "" if ignores_code else f". If the change is yours, {option('ignore_code_changes', True)} keeps them"
