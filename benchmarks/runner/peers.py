@@ -29,12 +29,11 @@ SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("j
 # Sail is tested with these versions of its client.
 SAIL = Peer(packages=("pysail==0.7.2", "pyspark-client==4.2.0", "pandas==2.3.3", "pyarrow==24.0.0", "numpy==2.6.0"))
 SPARK_WITH_DELTA = Peer(
-    # Delta publishes its jars for an older Spark than the newest.
-    packages=("pyspark==4.1.4",),
+    packages=("pyspark==4.3.0",),
     lone_jars=(
-        "io.delta:delta-spark_4.1_2.13:4.4.1",
-        "io.delta:delta-storage:4.4.1",
-        "io.delta:delta-kernel-api:4.4.1",
+        "io.delta:delta-spark_4.3_2.13:4.5.0",
+        "io.delta:delta-storage:4.5.0",
+        "io.delta:delta-kernel-api:4.5.0",
     ),
     programs=_MAVEN,
 )

@@ -145,7 +145,9 @@ def test_spark_reads_output(tmp_path: Path) -> None:
         (tmp_path / f"{number}.seq").write_bytes(written(format, pairs))
     value = (date(1, 1, 1), AT, AT.replace(tzinfo=UTC), [1, None], 2**64 - 1, Decimal("-1.5"), {"a": "b"})
     (tmp_path / "x.avro").write_bytes(written("avro", [("é", value)]))
-    subprocess.run([os.environ["JOBRUNNER_SPARK_PYTHON"], "-c", SPARK_READER], cwd=tmp_path, check=True)
+    python = os.environ["JOBRUNNER_SPARK_PYTHON"]
+    environment = os.environ | {"PYSPARK_PYTHON": python}  # Spark's workers would take the first Python on PATH.
+    subprocess.run([python, "-c", SPARK_READER], cwd=tmp_path, env=environment, check=True)
     found, records = pickle.loads((tmp_path / "found").read_bytes())
     found = [(bytes(key) if isinstance(key, bytearray) else key, value) for key, value in found]
     assert Counter(found) == Counter(pair for _, pairs in cases for pair in pairs)

@@ -1,6 +1,6 @@
 """Programs that run in real Spark, for extended tests.
 
-Delta and Iceberg publish their jars for an older Spark than the newest, so tables have a Python of their own.
+Iceberg publishes its jars for an older Spark than the newest, so tables have a Python of their own.
 """
 
 import os
@@ -22,6 +22,9 @@ _TABLE_JARS = (
     "io.delta:delta-storage:4.4.1",
     "io.delta:delta-kernel-api:4.4.1",
     "org.xerial:sqlite-jdbc:3.50.3.0",
+    # These precede the Hadoop 3.4.2 of that Spark, which does not run on Java 25.
+    "org.apache.hadoop:hadoop-client-api:3.5.0",
+    "org.apache.hadoop:hadoop-client-runtime:3.5.0",
 )
 _SETTINGS = {
     "spark.master": "local[1]",
