@@ -2,6 +2,7 @@
 
 import errno
 import itertools
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -29,6 +30,7 @@ class FakeStore:
         self.after: Gate = lambda request, path: None
         self._versions = itertools.count(1000)
         self._changed_at: dict[str, int] = {}  # When the request that last changed each path began.
+        self._lock = threading.RLock()  # Requests come from several threads, and each takes effect at once.
 
     def _write(self, path: str, data: bytes, metadata: dict[str, str] | None = None) -> None:
         self._changed_at[path] = next(self._versions)
@@ -51,7 +53,8 @@ class FakeStore:
 
     def _do(self, request: str, path: str, action: Callable[[], Any]) -> Any:
         self.gate(request, path)
-        result = action()
+        with self._lock:
+            result = action()
         self.after(request, path)
         return result
 
