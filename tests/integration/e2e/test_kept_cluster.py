@@ -191,7 +191,8 @@ _VARIATIONS = {
             run()
             seen.update(clusters())
             assert len(clusters()) <= 1 and psutil.Process().num_fds() < 30 and threading.active_count() < 10
-        assert len(seen) == 2
+        # A cluster serves 100 jobs. It is also replaced when another test's installation touches a shared file.
+        assert 2 <= len(seen) <= 10
     """,
 }
 
