@@ -15,9 +15,10 @@ rm -rf root
 mkdir -p root/etc/dpkg/dpkg.cfg.d
 echo force-unsafe-io > root/etc/dpkg/dpkg.cfg.d/unsynced
 debootstrap --variant=minbase --include=ca-certificates,systemd,sudo bookworm root
-# This Debian's own Python is too old.
-CONDA_PKGS_DIRS=$PWD/packages micromamba create -q -y -c conda-forge -p root/usr/local --relocate-prefix /usr/local \\
-    python={_PYTHON} pip
+# This Debian's own Python is too old. micromamba leaves an existing directory as it is.
+rm -r root/usr/local
+export CONDA_PKGS_DIRS=$PWD/packages
+micromamba create -q -y -c conda-forge -p $PWD/root/usr/local --relocate-prefix /usr/local python={_PYTHON} pip
 rm -rf packages
 # This machine may reach PyPI through a proxy with its own CA.
 cp {CA_BUNDLE} root{CA_BUNDLE}
