@@ -17,6 +17,7 @@ from tests.support.masters.stage_graphs import SHAPES
 SEED = int(os.environ.get("JOBRUNNER_SEED", "1"))
 
 
+@pytest.mark.timeout(3600)  # The diamonds take minutes of CPU time, and share the CPUs with other tests.
 @pytest.mark.ci_cases("many_sources")
 @pytest.mark.parametrize("shape", SHAPES)
 def test_largest_job_commits_after_late_faults(shape: str) -> None:
