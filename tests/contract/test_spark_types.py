@@ -94,7 +94,7 @@ UNWRITABLE = {
 }
 REFUSED = {
     ("orc", "both_timestamps"): Refusal("timestamp_ntz with nanoseconds"),
-    ("delta", "user_defined"): Refusal("type: 'udt'"),
+    ("delta", "user_defined"): Refusal("udt is not supported"),
     ("iceberg3", "geometry"): Refusal("type GEOMETRY"),
     ("iceberg3", "geography"): Refusal("type GEOGRAPHY"),
 }

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -136,6 +137,8 @@ def test_pages_and_examples_of_the_previous_release_run_unchanged(tmp_path):
     changelog = (ROOT / "CHANGELOG.md").read_text()
     assert all(step in changelog for step in BREAKS.values())
     skipped = [f"--deselect={test}" for test in BREAKS]
+    if find_spec("datasketches") is None:  # It has no wheel for Python 3.14.
+        skipped.append("--deselect=tests/integration/e2e/test_recipes.py::test_sketches")
     command = [sys.executable, "-m", "pytest", "-q", "-m", "", f"--basetemp={tmp_path / 't'}", *PROGRAM_TESTS, *skipped]
     done = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr

@@ -50,6 +50,8 @@ def table_settings(catalog: Mapping[str, str]) -> dict[str, str]:
         "spark.sql.extensions": extensions,
         "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
         "spark.databricks.delta.snapshotPartitions": "1",
+        # On Java 25, the Arrow that Iceberg bundles cannot allocate memory.
+        "spark.sql.iceberg.vectorization.enabled": "false",
         "spark.sql.catalog.lake": "org.apache.iceberg.spark.SparkCatalog",
         **{f"spark.sql.catalog.lake.{name}": value for name, value in catalog.items()},
     }
