@@ -128,3 +128,26 @@ def test_models_keep_their_fields_or_are_refused(tmp_path: Path, condition: str)
         assert done.stdout == "[5]\n" and "__main__.Tip cannot be pickled" in done.stderr, done.stderr
     else:
         assert done.stdout == "[5]\n[{'cents': 5}]\n", done.stderr
+
+
+COUNTERS = """
+import itertools
+import jobrunner as jr
+
+def numbering():
+    whole = itertools.count(1)
+    halves = itertools.count(0.5, -1)
+    next(whole)
+    return lambda item: (next(whole), next(halves))
+
+if __name__ == "__main__":
+    print(jr.from_items([0]).map(numbering()).collect(masters=1))
+"""
+
+
+@pytest.mark.long
+def test_counters_in_a_closure_reach_workers(tmp_path: Path) -> None:
+    program = tmp_path / "program.py"
+    program.write_text(COUNTERS)
+    done = subprocess.run([sys.executable, program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.stdout == "[(2, 0.5)]\n", done.stderr

@@ -5,6 +5,7 @@ The client builds the bundle and only worker processes open it. It is opaque to 
 
 import functools
 import io
+import itertools
 import pickle
 import traceback
 import weakref
@@ -249,6 +250,17 @@ def _reduce_weak_dict(dictionary: Any) -> Any:
     return type(dictionary), (dict(dictionary),)
 
 
+def _reduce_count(counter: "itertools.count[Any]") -> Any:
+    """Pickle a counter of ints or floats, which Python does not. Only its repr shows the next value and the step."""
+    import ast  # Lazy, because few jobs need it.
+
+    arguments = repr(counter).removeprefix("count(").removesuffix(")")
+    try:
+        return itertools.count, ast.literal_eval(f"({arguments},)")
+    except ValueError, SyntaxError:
+        raise TypeError(f"cannot pickle itertools.{counter!r}") from None
+
+
 def _reduce_forward_reference(reference: ForwardRef) -> tuple[Callable[[str], ForwardRef], tuple[str]]:
     """Pickle only the text of an annotation. Its state includes the namespaces of its class and module."""
     constructor = functools.partial(ForwardRef, module=reference.__forward_module__)
@@ -261,6 +273,7 @@ REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
         ForwardRef: _reduce_forward_reference,
         TypeVar: _reduce_type_variable,
         functools.cached_property: _reduce_cached_property,
+        itertools.count: _reduce_count,
         weakref.WeakKeyDictionary: _reduce_weak_dict,  # functools.singledispatch uses one.
         weakref.WeakValueDictionary: _reduce_weak_dict,
     },
