@@ -186,13 +186,16 @@ _VARIATIONS = {
         wait_for(lambda: clusters() == before)
     """,
     "many runs": """
+        # Other tests install packages meanwhile. That touches files which are shared, and would replace the cluster.
+        from jobrunner.cluster import prefork
+        prefork.read_installation = list
+
         seen = set()
         for _ in range(105):
             run()
             seen.update(clusters())
             assert len(clusters()) <= 1 and psutil.Process().num_fds() < 30 and threading.active_count() < 10
-        # A cluster serves 100 jobs. It is also replaced when another test's installation touches a shared file.
-        assert 2 <= len(seen) <= 10
+        assert len(seen) == 2
     """,
 }
 
