@@ -1,9 +1,7 @@
 """Avro and SequenceFile output holds exactly what the job yielded, or the job fails by name."""
 
 import io
-import os
 import pickle
-import subprocess
 from collections import Counter
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -22,6 +20,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import OutputPlan
 from jobrunner.testing import check_output_format, check_row_format
 from tests.support.formats.format_io import read_file, records_by_range
+from tests.support.programs.spark import FILES_PYTHON, needs_spark, run_spark
 
 AT = datetime(1500, 3, 1, 12, 0, 0, 1)
 
@@ -118,10 +117,7 @@ def test_large_part_is_reproducible_and_splittable(tmp_path: Path, format: str) 
 
 SPARK_READER = """
 import pickle
-from pyspark.sql import SparkSession
 
-builder = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false")
-spark = builder.config("spark.sql.session.timeZone", "UTC").getOrCreate()
 frame = spark.read.format("org.apache.spark.sql.avro.AvroFileFormat").load("x.avro")
 with open("found", "wb") as file:
     pairs = spark.sparkContext.sequenceFile("*.seq", minSplits=20).collect()
@@ -130,7 +126,7 @@ with open("found", "wb") as file:
 
 
 @pytest.mark.extended
-@pytest.mark.skipif("JOBRUNNER_SPARK_PYTHON" not in os.environ, reason="needs a Python that has PySpark")
+@needs_spark(FILES_PYTHON)
 def test_spark_reads_output(tmp_path: Path) -> None:
     """Spark uses Hadoop's SequenceFile reader, here in several splits, and Avro's Java library."""
     cases: list[tuple[Any, list[tuple[Any, Any]]]] = [
@@ -145,9 +141,7 @@ def test_spark_reads_output(tmp_path: Path) -> None:
         (tmp_path / f"{number}.seq").write_bytes(written(format, pairs))
     value = (date(1, 1, 1), AT, AT.replace(tzinfo=UTC), [1, None], 2**64 - 1, Decimal("-1.5"), {"a": "b"})
     (tmp_path / "x.avro").write_bytes(written("avro", [("é", value)]))
-    python = os.environ["JOBRUNNER_SPARK_PYTHON"]
-    environment = os.environ | {"PYSPARK_PYTHON": python}  # Spark's workers would take the first Python on PATH.
-    subprocess.run([python, "-c", SPARK_READER], cwd=tmp_path, env=environment, check=True)
+    run_spark(FILES_PYTHON, SPARK_READER, tmp_path, {"spark.sql.session.timeZone": "UTC"})
     found, records = pickle.loads((tmp_path / "found").read_bytes())
     found = [(bytes(key) if isinstance(key, bytearray) else key, value) for key, value in found]
     assert Counter(found) == Counter(pair for _, pairs in cases for pair in pairs)
