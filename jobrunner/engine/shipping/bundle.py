@@ -3,6 +3,7 @@
 The client builds the bundle and only worker processes open it. It is opaque to the masters.
 """
 
+import ast
 import functools
 import io
 import itertools
@@ -252,8 +253,6 @@ def _reduce_weak_dict(dictionary: Any) -> Any:
 
 def _reduce_count(counter: "itertools.count[Any]") -> Any:
     """Pickle a counter of ints or floats, which Python does not. Only its repr shows the next value and the step."""
-    import ast  # Lazy, because few jobs need it.
-
     arguments = repr(counter).removeprefix("count(").removesuffix(")")
     try:
         return itertools.count, ast.literal_eval(f"({arguments},)")
