@@ -24,7 +24,8 @@ DAFT_ON_RAY = Peer(packages=("daft[ray]==0.7.26", "ray==2.59.0", "pyarrow==25.0.
 DATATROVE = Peer(packages=("datatrove==0.10.1", "orjson==3.13.0", "regex==2027.1.8"))
 DASK = Peer(packages=("dask==2027.1.0", "distributed==2027.1.0", *_PANDAS))
 # Without aiohttp, the threads of Ray Data race to import a part of fsspec that needs it, and a job fails now and then.
-RAY = Peer(packages=("ray[data]==2.61.0", "aiohttp==3.14.5", *_PANDAS))
+# Ray Data imports typing-extensions without requiring it.
+RAY = Peer(packages=("ray[data]==2.61.0", "aiohttp==3.14.5", "typing-extensions==4.16.0", *_PANDAS))
 SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("java",))
 # Sail is tested with these versions of its client.
 SAIL = Peer(packages=("pysail==0.7.2", "pyspark-client==4.2.0", "pandas==2.3.3", "pyarrow==24.0.0", "numpy==2.6.0"))
