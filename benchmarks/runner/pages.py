@@ -107,4 +107,5 @@ def _aligned(rows: Table) -> str:
 def _caption(name: str, record: Record, rounds: str) -> str:
     machine = record.machine
     hardware = f"{machine.cpus} CPUs ({machine.processor}) and {machine.memory_gib} GiB"
-    return f"`python -m benchmarks run {name}`: {rounds}, on {hardware}."
+    python_version = machine.python.rpartition(".")[0]
+    return f"`python -m benchmarks run {name}`: {rounds}, with Python {python_version} on {hardware}."
