@@ -1,7 +1,8 @@
 """Random pipelines with an expensive function go through kills and edits, and no call of a finished task is repeated.
 
 Each call logs its attempt. After each kill, the masters say which attempts had finished, and the records of those must
-not appear in the log again. JOBRUNNER_SEED and JOBRUNNER_SEEDS choose the seeds.
+not appear in the log again. The exception is a job that has lost the worker with their results: it does not wait for
+that worker to return. JOBRUNNER_SEED and JOBRUNNER_SEEDS choose the seeds.
 """
 
 import os
@@ -90,7 +91,9 @@ class Ledger:
         self.path = path
         self.path.touch()
         self.settled = {}
+        self.holders = {}  # For each settled record, the worker that has its result.
         self.interrupted = set()
+        self.losses = set()  # The job and the worker of each kill.
 
     def calls(self):
         lines = self.path.read_text().splitlines(keepends=True)
@@ -102,20 +105,30 @@ class Ledger:
             attempts[id].append(attempt)
         return attempts
 
-    def note_interrupted(self, handle, worker):
-        """Such an attempt may have written its output, which its job then accepts, but not its record for `resume`."""
-        running = (info for info in handle.attempts() if info.state == "running")
-        self.interrupted.update(str(info.attempt) for info in running if info.worker_id == worker.id)
+    def note_kill(self, handle, worker):
+        """An interrupted attempt may have written output that its job accepts, but not its record for `resume`."""
+        self.losses.add((str(handle.id), worker.id))
+
+        # The masters may or may not have noticed yet that the worker's process has exited.
+        unfinished = (info for info in handle.attempts() if info.state in ("running", "lost_worker"))
+        self.interrupted.update(str(info.attempt) for info in unfinished if info.worker_id == worker.id)
 
     def settle(self, handle):
-        finished = {str(info.attempt) for info in handle.attempts() if info.state == "done"} - self.interrupted
+        workers = {str(info.attempt): info.worker_id for info in handle.attempts() if info.state == "done"}
+        finished = workers.keys() - self.interrupted
         for id, attempts in self.attempts_by_record().items():
-            if finished.intersection(attempts):
+            for attempt in finished.intersection(attempts):
                 self.settled.setdefault(id, len(attempts))
+                self.holders.setdefault(id, workers[attempt])
 
     def repeated(self):
         attempts = self.attempts_by_record()
-        return {id: attempts[id] for id, count in self.settled.items() if len(attempts[id]) > count}
+        repeated = {}
+        for id, count in self.settled.items():
+            later_jobs = {attempt.partition("/")[0] for attempt in attempts[id][count:]}
+            if any((job, self.holders[id]) not in self.losses for job in later_jobs):
+                repeated[id] = attempts[id]
+        return repeated
 
     def wait_for_calls(self, handle, more):
         goal = len(self.calls()) + more
@@ -148,7 +161,7 @@ def test_no_call_of_a_finished_task_is_repeated(cluster, tmp_path, seed):
             ledger.settle(handle)
             worker = chance.choice(cluster.workers)
             cluster.kill_worker(worker)
-            ledger.note_interrupted(handle, worker)
+            ledger.note_kill(handle, worker)
             cluster.start_missing()
         ledger.wait_for_calls(handle, chance.randrange(40, 120))
         ledger.settle(handle)
