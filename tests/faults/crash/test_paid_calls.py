@@ -18,6 +18,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.remote.handle import ENDED
+from jobrunner.support.ids import parse_id_path
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 
@@ -107,7 +108,7 @@ class Ledger:
 
     def note_kill(self, handle, worker):
         """An interrupted attempt may have written output that its job accepts, but not its record for `resume`."""
-        self.losses.add((str(handle.id), worker.id))
+        self.losses.add((handle.id, worker.id))
 
         # The masters may or may not have noticed yet that the worker's process has exited.
         unfinished = (info for info in handle.attempts() if info.state in ("running", "lost_worker"))
@@ -125,7 +126,7 @@ class Ledger:
         attempts = self.attempts_by_record()
         repeated = {}
         for id, count in self.settled.items():
-            later_jobs = {attempt.partition("/")[0] for attempt in attempts[id][count:]}
+            later_jobs = {parse_id_path(attempt).job for attempt in attempts[id][count:]}
             if any((job, self.holders[id]) not in self.losses for job in later_jobs):
                 repeated[id] = attempts[id]
         return repeated
