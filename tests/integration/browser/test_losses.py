@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -80,6 +81,29 @@ def test_page_moves_to_another_master(cluster: LocalCluster, tmp_path: Path, vis
     assert page.url.endswith(f"/?job={handle.id}&tz=utc")
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("reported_down", [False, True])
+def test_page_moves_to_a_master_that_stalled(cluster: LocalCluster, visit: Visit, reported_down: bool) -> None:
+    """On a busy machine, the other masters may miss several probes, or be reported as down although they run."""
+    visitor = visit(master=1, tolerated=LOSSES)
+    page = visitor.open()
+    expect(page.locator(".health")).to_contain_text("leader: master")
+    if not reported_down:
+        cluster.pause(cluster.masters[1])  # So the page never hears that the others have stalled.
+    stalled = cluster.pause(cluster.masters[0]) + cluster.pause(cluster.masters[2])
+    try:
+        if reported_down:
+            expect(page.get_by_role("alert")).to_contain_text("1 of 3 masters responded")
+        cluster.kill_master(1)
+        probe = f"http://{cluster.masters[2].address}/livez"
+        for _ in range(5):
+            page.wait_for_event("requestfailed", lambda request: request.url == probe)
+    finally:
+        cluster.resume(stalled)
+    expect(page).not_to_have_url(visitor.url)
+    expect(page.locator(".health")).to_contain_text("leader: master")
+
+
 def test_page_of_task_follows_its_new_attempt(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     """Each attempt shows its own log, also the one whose worker is gone."""
     gate = tmp_path / "gate"
@@ -131,3 +155,26 @@ def test_page_does_not_move_to_a_dead_master(cluster: LocalCluster, visit: Visit
             cluster.kill_master(number)
     expect(page.get_by_role("alert")).to_contain_text("not responding")
     assert page.url == visitor.url
+
+
+@pytest.mark.extended
+def test_page_stops_looking_for_another_master(cluster: LocalCluster, visit: Visit) -> None:
+    """Long after an outage, the ports may belong to other programs, which must not get the session."""
+    visitor = visit(tolerated=LOSSES)
+    page = visitor.open()
+    expect(page.locator(".health")).to_contain_text("leader: master")
+    own_probe = f"{visitor.url}livez"
+    other_probe = f"http://{cluster.masters[2].address}/livez"
+    cluster.pause(cluster.masters[0])
+    with page.expect_request(other_probe):
+        for number in (2, 1, 0):
+            cluster.kill_master(number)
+
+    page.clock.set_system_time(time.time() + 120)
+    page.wait_for_event("request", lambda request: request.url == own_probe)
+    requested = []
+    page.on("request", lambda request: requested.append(request.url))
+    for _ in range(3):
+        page.wait_for_event("requestfailed", lambda request: request.url == own_probe)
+    assert own_probe in requested
+    assert other_probe not in requested

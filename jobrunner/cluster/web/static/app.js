@@ -19,13 +19,14 @@ const REFRESH_MS_MIN = 1000; // Minimum interval between refreshes.
 const BACKOFF = 10; // The interval as a multiple of the last response time, so that a busy master is polled less.
 const POLL_MS = 5000; // Polling interval of the header, and of views without an event stream.
 const HEAD_MS = 2000; // Minimum interval between reloads of the header.
-const FAILOVERS_MAX = 3; // Tries per outage. Later on, the masters' ports may belong to other programs.
+const FAILOVER_MS = 60_000; // How long to look for another master. Later on, their ports may belong to other programs.
 const SHORT_ID = /^j-\w{1,25}$/i;
 const CACHED_MAX = 20; // Views cached for the browser's back button.
 
 const cache = new Map(); // URL -> data.
 let route, view, data, problem, nextRefreshAt = 0, isLoading = false, refreshAgain = false, timer, streaming = false, loginError = "", frame = null;
-let headAt = 0, headTimer = null, isHeadLoading = false, reloadsHead = false, headProblem = null, actionProblem = null, failovers = 0;
+let headAt = 0, headTimer = null, isHeadLoading = false, reloadsHead = false, headProblem = null, actionProblem = null;
+let failoverDeadline = null, isMoving = false;
 let session = { cluster: null, role: "view", user: "" };
 
 // Return a function that updates a view's data, and redraws only if that view is still shown.
@@ -96,7 +97,7 @@ function loadHead() {
     [isHeadLoading, headAt] = [true, Date.now() + HEAD_MS];
     try {
       const [cluster, identity] = await Promise.all([getCluster(), identify()]);
-      [session, headProblem, failovers] = [{ ...identity, cluster }, null, 0];
+      [session, headProblem, failoverDeadline] = [{ ...identity, cluster }, null, null];
     } catch (error) {
       headProblem = error;
       if (!error.status) failOver();
@@ -111,11 +112,19 @@ function loadHead() {
 // Move to another master of this host, for which the cookie is valid too. `jobrunner ui` and proxies do their own failover.
 async function failOver() {
   const masters = session.cluster?.masters ?? [];
-  if (!masters.some((master) => master.address === location.host) || ++failovers > FAILOVERS_MAX || await isAlive("")) return;
-  const others = masters.filter(({ address, role }) => address !== location.host && address.startsWith(`${location.hostname}:`) && role !== "down");
-  const alive = await Promise.all(others.map(({ address }) => isAlive(`http://${address}/`)));
-  const next = others[alive.indexOf(true)];
-  if (next) location.replace(`http://${next.address}/${location.search}#s=${sessionSecret()}`);
+  if (!masters.some((master) => master.address === location.host) || await isAlive("")) return;
+  failoverDeadline ??= Date.now() + FAILOVER_MS;
+  if (Date.now() > failoverDeadline) return;
+
+  const others = masters.filter(({ address }) => address !== location.host && address.startsWith(`${location.hostname}:`));
+  const up = others.filter(({ role }) => role !== "down");
+  const candidates = up.length ? up : others; // After a stall of this host, the last status may wrongly list all as down.
+  const alive = await Promise.all(candidates.map(({ address }) => isAlive(`http://${address}/`)));
+  const next = candidates[alive.indexOf(true)];
+  if (!next || isMoving) return;
+
+  isMoving = true; // Otherwise each further try would abort a slow page load, and start it again.
+  location.replace(`http://${next.address}/${location.search}#s=${sessionSecret()}`);
 }
 
 // Coalesce redraws into one per animation frame.
