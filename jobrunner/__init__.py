@@ -126,7 +126,7 @@ if TYPE_CHECKING:
     )
 
 # pyproject.toml reads the version from here.
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "Aggregate", "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "ClusterUnavailable", "Collect",

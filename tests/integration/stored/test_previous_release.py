@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -38,7 +37,6 @@ def split(line):
 job = jr.Job(map=split, reduce=jr.Sum())
 """
 
-# Its submission has a field that the masters of 0.1.0 do not know.
 WRITE_TABLE = """
 import jobrunner as jr
 
@@ -119,11 +117,7 @@ PROGRAM_TESTS = [
 ]
 
 # The tests among those that a change in the changelog breaks, each with words from its upgrade step.
-BREAKS = {
-    # Their input has a line in Latin-1.
-    "tests/smoke/test_examples.py::test_wordcount_matches_str_split": "Text is decoded strictly",
-    "tests/smoke/test_examples.py::test_top_words_are_found_in_two_steps": "Text is decoded strictly",
-}
+BREAKS = {}
 
 
 def test_pages_and_examples_of_the_previous_release_run_unchanged(tmp_path):
@@ -137,8 +131,6 @@ def test_pages_and_examples_of_the_previous_release_run_unchanged(tmp_path):
     changelog = (ROOT / "CHANGELOG.md").read_text()
     assert all(step in changelog for step in BREAKS.values())
     skipped = [f"--deselect={test}" for test in BREAKS]
-    if find_spec("datasketches") is None:  # It has no wheel for Python 3.14.
-        skipped.append("--deselect=tests/integration/e2e/test_recipes.py::test_sketches")
     command = [sys.executable, "-m", "pytest", "-q", "-m", "", f"--basetemp={tmp_path / 't'}", *PROGRAM_TESTS, *skipped]
     done = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr

@@ -4,6 +4,7 @@ import json
 import platform
 import sqlite3
 from contextlib import closing, suppress
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,9 @@ interrupted = sample_fixture("interrupted-commits")
 loads = sample_fixture("loads")
 finished_work = sample_fixture("finished-work", has_this_python)
 work_of_other_python = sample_fixture("finished-work", lambda writer: not has_this_python(writer))
+expensive_results = sample_fixture("expensive-results", has_this_python)
+notations = sample_fixture("notations")
+materialized = sample_fixture("materialized")
 cluster = sample_fixture("cluster")
 
 
@@ -92,6 +96,21 @@ def test_load_is_repeated_and_takes_only_the_next_file(loads, kind):
     assert rows_of(kind) == [(1, 250), (2, 990)]
 
 
+def test_load_reads_the_next_file_in_the_recorded_notations(notations):
+    Path("landing/tuesday.csv").write_text("day;price\n02/05/2027;1.250\n")
+    run_script("python sales.py", notations)
+    assert jr.read_delta("sales").sort("day").collect(inline=True) == [
+        {"day": date(2027, 4, 13), "price": 12.5},
+        {"day": date(2027, 5, 2), "price": 1250.0},
+    ]
+
+
+def test_materialized_records_are_reused(materialized):
+    done = run_script("rm calls; python lengths.py", materialized)
+    assert done.stdout.splitlines() == ["[20, 3000]", "[20, 3000]"]
+    assert not Path("calls").exists()
+
+
 def forget_installation(store):
     """Drop the sample's other packages and its patch release of Python, which would rightly prevent reuse."""
     (lineage,) = store.lineages()
@@ -114,6 +133,13 @@ def test_dataset_resumes_without_repeating_a_call(finished_work):
     run_script("rm calls; jobrunner run paid.py:dataset --output labels --slots 1 --resume", finished_work)
     assert Path("calls").read_text() == "c\n"
     assert sorted(row["label"] for row in jr.open_output("labels")) == ["A", "C"]
+
+
+def test_results_of_expensive_function_are_reused(expensive_results):
+    forget_installation(DirectoryStore(str(expensive_results / "cache/jobrunner/finished")))
+    run_script("python answers.py --resume", expensive_results)
+    assert Path("calls").read_text() == "why\nwhen\n"
+    assert list(jr.open_output("answers")) == [{"question": word, "key_length": 10} for word in ("why", "when")]
 
 
 def test_job_resumes_from_its_signed_checkpoint(finished_work):
@@ -189,6 +215,9 @@ def test_cluster_starts_from_its_directory(cluster, request):
         assert [lock.name for lock in client.locks("report").locks] == ["report"]
         client.drain_worker(0, on=False)
         check_state(client, writer)
+        if Path("queued-env.id").exists() and has_this_python(writer):
+            client.job(Path("queued-env.id").read_text().strip()).wait()
+            assert dict(jr.open_output("queued-env")) == {"a b": "yours-truly", "b c": "yours-truly"}
 
         def jobs_for(user):
             addresses = [master.address for master in client.masters()]
@@ -199,6 +228,6 @@ def test_cluster_starts_from_its_directory(cluster, request):
             with pytest.raises(Denied, match="older than jobrunner"):
                 jobs_for("bob")
             return
-        assert len(jobs_for("bob")) == 3
+        assert len(jobs_for("bob")) == 1 + len(list(Path().glob("queued-*.id")))
         with pytest.raises(Denied, match="revoked"):
             jobs_for("eve")

@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 
 # The commit of each release, from the oldest. Of the first one, only snapshots and backups must open.
-RELEASES = {"before-0.1.0": "0d7e38b9", "0.1.0": "8ac09fbe"}
+RELEASES = {"before-0.1.0": "0d7e38b9", "0.1.0": "8ac09fbe", "0.2.0": "35a56406d"}
 PREVIOUS = list(RELEASES)[-1]
 
 

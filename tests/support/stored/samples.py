@@ -34,6 +34,10 @@ jobrunner token revoke eve --dir cluster
 jobrunner workers drain 0 --dir cluster
 jobrunner submit words.py words.txt --output queued-job --dir cluster > queued-job.id
 jobrunner submit squares.py --output queued-dataset --dir cluster > queued-dataset.id
+if [ "$(jobrunner --version)" != "jobrunner 0.1.0" ]; then  # It has no --env.
+    export SIGNATURE=yours-truly
+    jobrunner submit sign.py words.txt --env SIGNATURE --output queued-env --dir cluster > queued-env.id
+fi
 python coordinate.py
 jobrunner masters backup state.backup --dir cluster
 """
@@ -67,6 +71,16 @@ SCRIPTS = {
         rm outage
     """,
     "cluster": _CLUSTER,
+    "expensive-results": """
+        touch outage
+        python answers.py || [ $? = 1 ]
+        rm outage
+    """,
+    "notations": """
+        mkdir landing && printf 'day;price\\n13/04/2027;12,5\\n' > landing/monday.csv
+        python sales.py
+    """,
+    "materialized": "python lengths.py",
 }
 
 
