@@ -7,6 +7,7 @@
     resume/      keeps the output of finished tasks, and decides which of it may be reused
     shipping/    packs a job's code, and loads it on a worker
     planner/     divides the input into splits, and gives each stage its tasks
+    program/     reads the user's code: its source, its bytecode and the values that it can reach
     graph/       the stage graph, which every front end builds
     shuffle/     partitions, sorts, fetches and merges map output
     functions/   what user code calls or is called by: reducers, decorators, keys and the task context

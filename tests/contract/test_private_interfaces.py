@@ -92,7 +92,7 @@ def test_cursor_of_pymysql_has_a_result_that_can_be_abandoned():
 
 
 def test_frames_of_all_threads_are_visible():
-    """support.system.portability, engine.shipping.packing.snapshot, and whatever names the line of its caller."""
+    """support.system.portability, engine.program.top_level, and whatever names the line of its caller."""
     assert sys._current_frames()[threading.get_ident()] is sys._getframe()
 
 
@@ -113,7 +113,7 @@ def test_codec_knows_whether_it_decodes_text():
 
 
 def test_module_knows_that_its_import_is_running(tmp_path, monkeypatch):
-    """engine.shipping.packing.snapshot"""
+    """engine.program.top_level"""
     (tmp_path / "being_imported.py").write_text("during = __spec__._initializing")
     monkeypatch.syspath_prepend(tmp_path)
     importlib.import_module("being_imported")
@@ -122,7 +122,7 @@ def test_module_knows_that_its_import_is_running(tmp_path, monkeypatch):
 
 
 def test_classes_have_the_attributes_that_snapshots_omit():
-    """engine.shipping.packing.snapshot"""
+    """engine.program.classes"""
     assert "_abc_impl" in vars(abc.ABC)
     assert "_new_member_" in vars(enum.Enum("Color", "RED"))
 
@@ -163,7 +163,7 @@ def test_global_random_functions_use_known_generators():
 
 
 def test_cloudpickle_separates_class_from_its_attributes():
-    """engine.shipping.packing.snapshot"""
+    """engine.program.classes, engine.shipping.packing.snapshot"""
     original = type("Point", (), {"x": 1})
     make, arguments, (attributes, _), *_ = cloudpickle.cloudpickle._dynamic_class_reduce(original)
     skeleton = make(*arguments[:-2], None, None)
@@ -184,7 +184,7 @@ def test_cloudpickle_lets_a_subclass_reduce_functions():
 
 
 def test_pickle_of_arrow_array_has_null_count_third():
-    """engine.shipping.loading.fingerprint"""
+    """engine.program.libraries"""
     make, (parts,) = pa.array([1, None, None]).__reduce__()
     assert (make.__module__, make.__name__) == ("pyarrow.lib", "_restore_array")
     assert len(parts) == 7 and parts[:4] == (pa.int64(), 3, 2, 0)
@@ -198,7 +198,7 @@ def test_arrow_has_acero_and_zones_in_its_extension_modules():
 
 
 def test_validators_and_defaults_keep_their_definitions():
-    """engine.resume.submitter.stage_fingerprint"""
+    """engine.program.libraries"""
     adapter = pydantic.TypeAdapter(int, config={"strict": True})
     assert (adapter._type, adapter._config) == (int, {"strict": True})
     assert {"func", "info"} <= find("pydantic._internal._decorators:Decorator.__dataclass_fields__").keys()
@@ -215,7 +215,7 @@ def test_connections_of_botocore_share_a_tls_context():
 
 
 def test_pydantic_model_lists_its_fields():
-    """engine.shipping.loading.fingerprint, dataset.keys"""
+    """engine.program.libraries, dataset.keys"""
     assert list(pydantic.create_model("Point", x=(int, 0)).__pydantic_fields__) == ["x"]
 
 

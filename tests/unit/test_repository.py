@@ -97,7 +97,7 @@ def test_only_registries_name_connectors(modules: Modules) -> None:
     registries = set(product(["commit/registry.py", "data/formats/registry.py"], ["connectors", "lakehouse"]))
     others = {
         ("client/submission/preparation.py", "lakehouse"),
-        ("engine/resume/submitter/first_format.py", "lakehouse"),
+        ("engine/program/first_format.py", "lakehouse"),
     }
     assert named == registries | others
 

@@ -199,7 +199,7 @@ class LocalJob(LocalTasks):
                 # Each task reseeds the generators.
                 preserve_random_state(),
                 temporary_variables(resolve_env(self._job.env)),
-                adopting_generators(self._snapshot.generators.values()),
+                adopting_generators(self._snapshot.generators),
                 temporary_side_files(open_code(self._code).files),
             ):
                 yield

@@ -13,7 +13,8 @@ import msgspec
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+from jobrunner.engine.program.reach import reach_of
+from jobrunner.engine.shipping.packing.local_modules import local_files
 from jobrunner.support.spec.job_key import JobKey
 from jobrunner.support.spec.params import SetLiteral, sets_in
 
@@ -62,8 +63,9 @@ def _code_digest(graph: JobGraph) -> str:
     """Hash the user's code and the values that it can reach."""
     functions = list(graph.user_functions())
     # The digest precedes planning and is stored, so it cannot use the snapshot of the compiled stages.
-    snapshot = CapturedGlobals(functions, graph.module)
-    fingerprints = [*map(snapshot.fingerprint, snapshot.codes), *snapshot.value_fingerprints()]
+    snapshot = reach_of(functions, graph.module, local_files)
+    fingerprints = list(map(snapshot.hasher.fingerprint, snapshot.codes))
+    fingerprints += [reached.fingerprint for reached in snapshot.reached.values()]
     parts = {fingerprint.hex() for fingerprint in fingerprints}
     # Functions of installed packages are identified by name. A dataset is identified by a summary of its operations,
     # because the functions that the operations compile to vary with the input.

@@ -9,7 +9,6 @@ result. Modules that only some jobs need are imported lazily.
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from functools import partial
 from itertools import islice
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
@@ -17,7 +16,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.submission.input_division import divide_input
-from jobrunner.client.submission.misspelled_params import refuse_misspelled_params
 from jobrunner.client.submission.output_check import check_output
 from jobrunner.client.submission.output_choice import checked_as_load
 from jobrunner.client.submission.pipes import pipe_name
@@ -40,9 +38,10 @@ from jobrunner.engine.planner.build import BuiltJob, ShippedCode, build_job, bui
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision
+from jobrunner.engine.program.checks.misspelled_params import refuse_misspelled_params
+from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.shipping.packing.isolation import Isolation
 from jobrunner.engine.shipping.packing.pickling import may_have_user_code, pack_job, snapshot_of
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside_task
@@ -106,15 +105,15 @@ def prepare(
     division = divide_input(request, settings, planned_slots, spools)
 
     # 5. Inspect the code, and pack it. All later steps use this snapshot, since other threads may change the globals.
-    take_snapshot = partial(_snapshot_with_inputs, request, division, output_url=target.url)
-    snapshot = take_snapshot() if runs_here is None or may_have_user_code(request.graph) else None
+    snapshot = snapshot_of(request.graph) if runs_here is None or may_have_user_code(request.graph) else None
     is_local = runs_here is not None and runs_here(division.files, snapshot.classes if snapshot else ())
     if is_local:
         code = ShippedCode(bundle=b"", spools=spools, snapshot=snapshot)
     else:
-        snapshot = snapshot or take_snapshot()
-        refuse_misspelled_params(request.params, snapshot.functions())
-        code = _pack_code(request, settings, snapshot, spools, resumption, in_place=in_place)
+        snapshot = snapshot or snapshot_of(request.graph)
+        refuse_misspelled_params(request.params, snapshot.functions)
+        given = _given_values(request, division, output_url=target.url)
+        code = _pack_code(request, settings, snapshot, spools, resumption, given=given, in_place=in_place)
         # The next run must draw other numbers. Inline tasks start from the present state, so they do this themselves.
         if not is_inline:
             advance_generators(snapshot.values())
@@ -157,36 +156,35 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(urls_of, graph.sources)))
 
 
-def _snapshot_with_inputs(request: JobRequest, division: InputDivision, *, output_url: str) -> CapturedGlobals:
-    """Return the code and values that the job's functions can reach, with the paths and parameters that tasks get."""
-    snapshot = snapshot_of(request.graph)
-    snapshot.given_values = [output_url, *(file.url for file in division.files), *request.params.values()]
-    snapshot.given_splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
-    return snapshot
+def _given_values(request: JobRequest, division: InputDivision, *, output_url: str) -> list[object]:
+    """Return the paths, parameters and items that tasks get."""
+    splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
+    return [output_url, *(file.url for file in division.files), *request.params.values(), *splits]
 
 
 def _pack_code(
     request: JobRequest,
     settings: Settings,
-    snapshot: CapturedGlobals,
+    snapshot: Reach,
     spools: BlobSpools,
     resumption: "Resumption",
     *,
+    given: Sequence[object],
     in_place: bool,
 ) -> ShippedCode:
     bytes_max = settings.limits.job_bytes_max
-    bundle = pack_job(request.graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=bytes_max)
+    bundle = pack_job(request.graph, spools, snapshot=snapshot, given=given, in_place=in_place, bytes_max=bytes_max)
     resumption.read_code(request.graph, snapshot, bundle)
     return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds(), snapshot=snapshot)
 
 
 @contextmanager
-def _isolated_sampling(job: JobGraph, snapshot: CapturedGlobals) -> Iterator[None]:
+def _isolated_sampling(job: JobGraph, snapshot: Reach) -> Iterator[None]:
     """Isolate the block like a task if it calls the map function on a sample, so that no state leaks into the tasks."""
     if not job.samples_input:
         yield
         return
-    with adopting_generators(snapshot.generators.values()):
+    with adopting_generators(snapshot.generators):
         if job.keeps_processes:
             yield
             return

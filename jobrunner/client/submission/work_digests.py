@@ -23,7 +23,7 @@ from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.shipping.loading.fingerprint import Fingerprinter
+from jobrunner.engine.program.fingerprint import Fingerprinter
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import WORK_DIGEST_CHARS, Work
@@ -33,18 +33,13 @@ from jobrunner.support.spec.plan_values import InputFile
 _READ_BYTES_MAX = 256 << 20
 
 
-class _ValueFingerprinter(Fingerprinter):
-    def is_job_module(self, module: str | None) -> bool:
-        return False
-
-
 def value_digest(value: object) -> str:
     return unordered_digest([value])
 
 
 def unordered_digest(values: Iterable[object]) -> str:
     """Return a digest that is the same for equal values, in any order and in any process."""
-    fingerprints = map(partial(_ValueFingerprinter().fingerprint, is_ordered=False), values)
+    fingerprints = map(partial(Fingerprinter().fingerprint, is_ordered=False), values)
     total = sum(map(int.from_bytes, fingerprints))
     return hashlib.sha256(b"%d" % total).hexdigest()
 

@@ -18,7 +18,7 @@ from jobrunner.engine.functions.pickling import (
     register_classes,
 )
 from jobrunner.engine.functions.reducers import BadValue
-from jobrunner.engine.shipping.bundle import MAIN_ALIAS
+from jobrunner.engine.program.sources import MAIN_ALIAS
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from jobrunner.engine.runtime.record_errors import ErrorGuard
 
 
-FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/resume/submitter/first_format.py.
+FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/program/first_format.py.
 
 _ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 

@@ -51,7 +51,7 @@ from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
     from jobrunner.data.storage.blobs import BlobSpools
-    from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+    from jobrunner.engine.program.reach import Reach
 
 # With this much memory per input byte, map output stays in the page cache.
 _IN_MEMORY_FACTOR = 4
@@ -95,7 +95,7 @@ class ShippedCode(msgspec.Struct, frozen=True):
     bundle: bytes  # Compressed.
     spools: "BlobSpools | None" = None  # The large blobs: shipped files, in-memory input and the content of pipes.
     seeds: tuple[int, ...] = ()  # For the global random number generators.
-    snapshot: "CapturedGlobals | None" = None  # What the functions can reach. None if a query has no code of the user.
+    snapshot: "Reach | None" = None  # What the functions can reach. None if a query has no code of the user.
 
 
 class ShuffleParameters(msgspec.Struct, frozen=True):
@@ -122,7 +122,7 @@ class BuiltJob(msgspec.Struct, frozen=True):
     submit: SubmitJob
     graph: JobGraph  # The request's graph, unless a dataset was compiled again for its new files.
     spools: "BlobSpools | None" = None
-    snapshot: "CapturedGlobals | None" = None  # See `ShippedCode`.
+    snapshot: "Reach | None" = None  # See `ShippedCode`.
 
     @property
     def classes(self) -> tuple[type, ...]:

@@ -41,6 +41,7 @@ from jobrunner.engine.functions.slot_state import close_slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import is_async, traits_of, user_functions
 from jobrunner.engine.functions.user_function import UserFunction, call_and_await, function_label, until_exhausted
+from jobrunner.engine.program.checks.process_reuse import may_use_files
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor
 from jobrunner.engine.runtime.job_code import JobCode, StageCode
@@ -50,7 +51,6 @@ from jobrunner.engine.runtime.temporary_files import TemporaryFiles, use_tempora
 from jobrunner.engine.runtime.unawaited import detecting_unawaited_coroutines
 from jobrunner.engine.runtime.user_code import FailureReport, IsolatedError, describe_failure
 from jobrunner.engine.shipping.loading.open_files import flush_each, flush_job_buffers, open_files
-from jobrunner.engine.shipping.loading.process_reuse import may_use_files
 from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec import params

@@ -27,6 +27,7 @@ from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan, decode_plan, with_whole_listing
+from jobrunner.engine.program.checks.process_reuse import may_leave_state
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_work import process_environment, run_or_reuse
@@ -39,7 +40,6 @@ from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
-from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
@@ -194,7 +194,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if bundle.reuse_processes:
         stateful = range(0)
     else:
-        stateful = _stateful_stages(plan, functions)
+        stateful = _stateful_stages(plan, functions, [module.name for module in bundle.modules])
     code = JobCode(
         plan=plan,
         plan_file=plan_file,
@@ -274,20 +274,22 @@ def _is_stateless_format(format: object) -> bool:
     return type(underlying) is ArrowData or (underlying is not format and is_built_in(underlying))
 
 
-def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
+def _stateful_stages(plan: JobPlan, functions: JobFunctions, shipped: Sequence[str]) -> range:
     """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
     # A custom format is an object with attributes, and any stage may read or write with it.
     if not all(map(_is_stateless_format, functions.formats.values())):
         return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
         code = _functions_of(stage, functions)
+        called: tuple[object, ...]
         if stage.kind is TaskKind.MAP:
             maps = (code.map, *code.maps)
             with_timeout = maps if plan.input.timeout_s else traits_of(code.map).with_timeout
-            is_stateful = may_leave_state((*maps, combiner_of(code), code.partition), with_timeout=with_timeout)
+            called = (*maps, combiner_of(code), code.partition)
         else:
-            is_stateful = may_leave_state((code.reduce,), with_timeout=traits_of(code.reduce).with_timeout)
-        if is_stateful:
+            with_timeout = traits_of(code.reduce).with_timeout
+            called = (code.reduce,)
+        if may_leave_state(called, with_timeout=with_timeout, shipped=shipped):
             return range(position, len(plan.stages))
     return range(0)
 

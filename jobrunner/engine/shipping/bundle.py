@@ -22,6 +22,7 @@ import msgspec
 
 import jobrunner
 from jobrunner.data.storage.blobs import read_stored
+from jobrunner.engine.program.sources import ModuleSource
 from jobrunner.support.annotations import annotations_of
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.format_versions import other_release
@@ -29,8 +30,6 @@ from jobrunner.support.format_versions import other_release
 if TYPE_CHECKING:
     from jobrunner.engine.graph.stages import StageFunctions
 
-# Workers import the submitter's script under this name.
-MAIN_ALIAS = "__jobrunner_main__"
 
 # cloudpickle writes this in place of a file name.
 _NO_FILE = "<dynamic-code>"
@@ -51,16 +50,6 @@ class JobFunctions(msgspec.Struct, frozen=True):
 
     stages: "dict[str, StageFunctions]"  # By stage name.
     formats: dict[int | str, Any] = {}  # Custom formats, by source index or output name.
-
-
-class ModuleSource(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A module shipped with the job. `file` is its path on the client, or "" for a namespace package."""
-
-    name: str
-    file: str
-    source: bytes = b""
-    search: list[str] | None = None  # A package's submodule search path; None for a plain module.
-    was_imported: bool = False  # The submitter has run its top level, so a worker must not repeat the side effects.
 
 
 class SideFile(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -208,16 +197,6 @@ def reduce_cached(cached: Any) -> Any:
 
 def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
-
-
-def reduce_validated_call(value: Any) -> Any:
-    """Pickle a `pydantic.validate_call` wrapper as its constructor arguments. Return None for any other value.
-
-    The wrapper's state includes all globals of the function's module, and cannot be unpickled.
-    """
-    if type(value).__name__ == "ValidateCallWrapper" and hasattr(value, "config_wrapper"):
-        return type(value), (value.function, value.config_wrapper.config_dict, value.validate_return, None)
-    return None
 
 
 def _reduce_cached_property(cached: "functools.cached_property[Any]") -> Any:

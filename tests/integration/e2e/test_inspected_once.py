@@ -9,7 +9,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.launch import from_python
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+from jobrunner.engine.program.reach import Walk
 from jobrunner.testing import LocalCluster, run_inline
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
@@ -110,15 +110,15 @@ def test_repeated_job_id_names_a_class_that_it_cannot_reach(action: str, tmp_pat
 
 def test_each_run_takes_one_snapshot(where: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     snapshots = []
-    take_snapshot = CapturedGlobals.__init__
+    take_snapshot = Walk.__init__
 
-    def take_and_count(snapshot: CapturedGlobals, *arguments: Any) -> None:
+    def take_and_count(snapshot: Walk, *arguments: Any) -> None:
         # Its subclasses answer other questions, and skip large values.
-        if type(snapshot) is CapturedGlobals:
+        if type(snapshot) is Walk:
             snapshots.append(snapshot)
         take_snapshot(snapshot, *arguments)
 
-    monkeypatch.setattr(CapturedGlobals, "__init__", take_and_count)
+    monkeypatch.setattr(Walk, "__init__", take_and_count)
     classified = jr.from_items(NUMBERS).map(classify)
     sorting = jr.Job(map=lambda number: [(number, 1)], reduce=jr.Sum(), partition=jr.TotalOrder())
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.engine.shipping.loading.importing import parse_module
+from jobrunner.engine.program.sources import syntax_tree
 from jobrunner.testing import run_inline
 from tests.support.clusters.crash_cluster import cluster_for
 
@@ -113,10 +113,13 @@ def test_inline_runs(tmp_path: Path) -> None:
 
 
 def test_modules_are_parsed_at_different_stack_depths() -> None:
-    source = Path(__file__).read_bytes()
+    source = Path(__file__).read_text()
+
+    def new_source() -> str:
+        return f"{source}# {time.perf_counter_ns()}"
 
     def parse(depth: int) -> int:
-        return parse(depth - 1) if depth else len({len(parse_module(source).body) for _ in range(10)})
+        return parse(depth - 1) if depth else len({len(syntax_tree(new_source()).body) for _ in range(10)})
 
     in_threads(parse)
     assert gc.isenabled()

@@ -20,9 +20,9 @@ import pytest
 import jobrunner as jr
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.program.checks.process_reuse import may_leave_state
 from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints
 from jobrunner.engine.shipping.bundle import pickle_code
-from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
 
 ORDERS = [

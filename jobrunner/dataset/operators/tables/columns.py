@@ -421,7 +421,7 @@ class ToBatches(Operator, frozen=True):
     policy: ErrorPolicy | None = None  # That of the function whose results the rows are.
 
     gives = "batches"  # The form of its output items.
-    added_fields: ClassVar = ("policy",)  # See engine/resume/submitter/first_format.py.
+    added_fields: ClassVar = ("policy",)  # See engine/program/first_format.py.
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         screen = ResultScreen(self.policy, "converting") if self.policy else None

@@ -19,10 +19,11 @@ from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
+from jobrunner.engine.program.reach import Reach
+from jobrunner.engine.program.stage_reach import function_ids
 from jobrunner.engine.resume.records import digest
-from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter, function_ids
+from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
 from jobrunner.engine.shipping.bundle import open_code
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.encoding.defaults import changed_fields, without_defaults
 from jobrunner.support.format_versions import newer_format
@@ -76,7 +77,7 @@ def _format_of(history: "History | None") -> int:
 class JobCodeFingerprints:
     """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
 
-    def __init__(self, job: JobGraph, snapshot: CapturedGlobals, code: bytes, history: "History | None" = None) -> None:
+    def __init__(self, job: JobGraph, snapshot: Reach, code: bytes, history: "History | None" = None) -> None:
         self.job = job
         self._is_portable = _format_of(history) > 1
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code), is_portable=self._is_portable)

@@ -35,12 +35,12 @@ from jobrunner.engine.planner.build import with_splits
 from jobrunner.engine.planner.counts import default_reducers
 from jobrunner.engine.planner.plan import JobPlan, ResumePlan, StagePlan
 from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.resume import upgrades
 from jobrunner.engine.resume.records import JOURNAL, RunRecord, encode_records, run_of
 from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints, limit_parts
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
 from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.error_text import counted
@@ -240,7 +240,7 @@ class Resumption:
 
         return planned
 
-    def read_code(self, job: JobGraph, snapshot: CapturedGlobals, code: bytes) -> None:
+    def read_code(self, job: JobGraph, snapshot: Reach, code: bytes) -> None:
         """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
             self._code = JobCodeFingerprints(job, snapshot, code, self._history)

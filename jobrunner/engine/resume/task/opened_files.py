@@ -32,10 +32,11 @@ import msgspec
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage import client_cache
 from jobrunner.data.storage.traffic import REQUEST_THREAD
+from jobrunner.engine.program.modules import JOBRUNNER_DIRECTORY, is_installed
 from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.resume.task.named_directories import NamedDirectory
 from jobrunner.engine.shipping.loading import audit
-from jobrunner.engine.shipping.loading.importing import JOBRUNNER_DIRECTORY, is_installed, package_copy
+from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.system import portability
 
 # Each record lists its files, so their number must be limited.

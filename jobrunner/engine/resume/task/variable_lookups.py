@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
-from jobrunner.engine.shipping.loading.importing import is_installed, is_worker_importing
+from jobrunner.engine.program.modules import is_installed
+from jobrunner.engine.shipping.loading.importing import is_worker_importing
 from jobrunner.engine.shipping.variables import note_lookup
 
 # jobrunner and Ray set these for a task, so they differ between runs of an unchanged job.

@@ -7,7 +7,6 @@ The top level runs unchanged, and `restore.py` then supplies the submitter's val
 example because it needs the submitter's files or command line, fails the job with the advice to use the main guard.
 """
 
-import ast
 import contextlib
 import io
 import linecache
@@ -23,23 +22,13 @@ from importlib.util import decode_source, spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any
 
-import jobrunner
 from jobrunner.engine.functions.random_numbers import importing_in_task
-from jobrunner.engine.shipping.bundle import Bundle, ModuleSource
+from jobrunner.engine.program.sources import ModuleSource
+from jobrunner.engine.program.top_level import MAIN_GUARD_HINT, import_may_change_files
+from jobrunner.engine.shipping.bundle import Bundle
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.support.errors import NonRetryableError, SpecError
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
-from jobrunner.support.system.gc_pause import gc_paused
-
-JOBRUNNER_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
-_STDLIB_DIRECTORY = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
-_INSTALLED_MARKERS = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
-
-
-def is_installed(file: str) -> bool:
-    """Return True if the file belongs to the standard library, an installed package or jobrunner."""
-    return file.startswith((JOBRUNNER_DIRECTORY, _STDLIB_DIRECTORY)) or any(part in file for part in _INSTALLED_MARKERS)
-
 
 # The guards below keep a worker's import from repeating side effects that belong in the submitter. At its top level,
 # a script may submit a job, delete its output directory or write its input.
@@ -47,7 +36,6 @@ def is_installed(file: str) -> bool:
 # An environment variable, so that `jobrunner run` in a subprocess inherits it.
 _IMPORTING = "JOBRUNNER_IMPORTING"
 
-MAIN_GUARD_HINT = 'move this under `if __name__ == "__main__":`'
 # For each audit event that can destroy data, the positions of its path arguments.
 _PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
 
@@ -220,9 +208,8 @@ class _BundleLoader(SourceFileLoader):
             with importing_in_task(module):
                 super().exec_module(module)
             return
-        tree = parse_module(self._module.source, self._module.file)
-        code = compile(tree, self._module.file, "exec", dont_inherit=True)
-        may_change_files = any(map(_may_change_files, tree.body))
+        code = self.get_code(module.__name__)
+        may_change_files = import_may_change_files(self._module.source)
         try:
             with files_protected() if may_change_files else contextlib.nullcontext():
                 exec(code, vars(module))
@@ -249,24 +236,3 @@ def warn(message: str) -> None:
     print(f"jobrunner: {message}", file=sys.stderr)
     if len(import_warnings) < _WARNINGS_MAX:
         import_warnings.add(message[:TEXT_CHARS_MAX])
-
-
-def _may_change_files(statement: ast.stmt) -> bool:
-    """Return False for common harmless statements, so that most jobs avoid the overhead of an audit hook."""
-    match statement:
-        case ast.Import() | ast.ImportFrom() | ast.FunctionDef() | ast.ClassDef():
-            return False
-        case ast.Assign(value=ast.Call(func=ast.Name(id="Job") | ast.Attribute(attr="Job"))):
-            return False
-    return not is_main_guard(statement) and any(isinstance(node, ast.Call) for node in ast.walk(statement))
-
-
-def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
-    """Parse a module without garbage collections, which would scan its many nodes again and again."""
-    with gc_paused(freezes=False):
-        return ast.parse(source, path)
-
-
-def is_main_guard(statement: ast.stmt) -> bool:
-    guards = ("__name__ == '__main__'", "'__main__' == __name__")
-    return isinstance(statement, ast.If) and ast.unparse(statement.test) in guards

@@ -7,20 +7,17 @@ import importlib
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FunctionType, ModuleType
 from typing import Any
 
+from jobrunner.engine.program.variables import environment_variables_of
 from jobrunner.engine.shipping.variables import set_variables, unshared
-from jobrunner.support.bytecode import (
-    lookups,
-)
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.system import portability
 
 _DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
-_ENVIRONMENT_READERS = frozenset({"environ", "getenv"})
 
 
 def _read_decimal(decimal: ModuleType) -> tuple[object, ...]:
@@ -97,7 +94,7 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
 
     Other inherited variables, which often hold credentials, are never returned.
     """
-    names = {name for function in functions for name in _variables_read_by(function)}
+    names = {name for function in functions for name in environment_variables_of(function)}
     inherited = portability.initial_environment() if names else {}
     # setproctitle overwrites the initial environment, so trust it only if most of its names still exist.
     is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)
@@ -120,13 +117,6 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
             set_variables({name: value})
         elif os.environ.get(name) != value:
             unshared[name] = os.environ.get(name)
-
-
-def _variables_read_by(function: FunctionType) -> Iterator[str]:
-    """Yield the name in each lookup such as `os.getenv("NAME")`, unless it is computed."""
-    for _, key in lookups(function.__code__, _ENVIRONMENT_READERS, function.__globals__):
-        if isinstance(key, str):
-            yield key
 
 
 def read_log_levels(loggers: Iterable[logging.Logger]) -> dict[str, int]:

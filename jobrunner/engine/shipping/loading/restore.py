@@ -23,25 +23,16 @@ import msgspec
 
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.functions.random_numbers import adopt_generators
-from jobrunner.engine.shipping.bundle import MAIN_ALIAS, CachedFunction
-from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter, look_up
+from jobrunner.engine.program.fingerprint import Fingerprinter
+from jobrunner.engine.program.modules import MISSING, look_up
+from jobrunner.engine.program.reach import Place, SavedModule
+from jobrunner.engine.program.sources import MAIN_ALIAS
+from jobrunner.engine.shipping.bundle import CachedFunction
 from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.open_files import watch_globals
 from jobrunner.engine.shipping.loading.process_settings import apply_log_levels, apply_settings, apply_variables
 from jobrunner.engine.shipping.variables import refuse_missed, unshared
 from jobrunner.support.errors import NonRetryableError
-
-# A module name or class number, and an attribute path within it.
-Place = tuple[str | int, str]
-
-
-class SavedModule(msgspec.Struct, frozen=True, array_like=True):
-    """A module of the job. A non-importable module, such as a notebook's, starts empty."""
-
-    name: str
-    is_importable: bool
-    package: str | None = None
-    file: str | None = None
 
 
 class SavedClass(msgspec.Struct, frozen=True, array_like=True):
@@ -138,16 +129,13 @@ class _SnapshotUnpickler(pickle.Unpickler):
 
 class _Restorer(Fingerprinter):
     def __init__(self, snapshot: SavedJob) -> None:
-        super().__init__()
+        super().__init__(lambda module: module in self._modules or module == MAIN_ALIAS)
         self._snapshot = snapshot
         self._modules: dict[str, ModuleType] = {}
         self._classes: dict[int, type] = {}
         self._pending_internals: list[tuple[type, str, bytes]] = []  # Attributes to set: (class, name, pickle).
         self._values: list[object] = []
         self._matched_objects: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
-
-    def is_job_module(self, module: str | None) -> bool:
-        return module in self._modules or module == MAIN_ALIAS
 
     def run(self) -> Any:
         snapshot = self._snapshot

@@ -24,11 +24,12 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from jobrunner.engine.functions.random_numbers import is_random_generator
+from jobrunner.engine.program.fingerprint import ATOMS, Fingerprinter
+from jobrunner.engine.program.modules import MISSING
+from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.shipping.bundle import CachedFunction
-from jobrunner.engine.shipping.loading.fingerprint import ATOMS, MISSING, Fingerprinter
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_settings
-from jobrunner.engine.shipping.packing.local_modules import is_local_module
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+from jobrunner.engine.shipping.packing.local_modules import local_files
 from jobrunner.support.errors import SpecError
 
 # Comparing a larger value after each task could take longer than the task.
@@ -76,10 +77,9 @@ class _CacheState(msgspec.Struct, frozen=True):
 class Isolation(Fingerprinter):
     """Records the state that a job's functions can reach, and checks that inline tasks leave it unchanged."""
 
-    def __init__(self, snapshot: CapturedGlobals) -> None:
-        super().__init__()
-        self._snapshot = snapshot  # The job's functions, with the names, modules and classes that they use.
-        self.class_numbers = snapshot.class_numbers  # Fingerprints identify the job's classes by these numbers.
+    def __init__(self, snapshot: Reach) -> None:
+        super().__init__(snapshot.hasher.is_job_module)
+        self.class_numbers = snapshot.hasher.class_numbers  # Fingerprints identify the job's classes by these numbers.
         self._imported = set(sys.modules)
         self._cached_functions: set[Any] = set()
         self._unset_properties: list[tuple[dict[str, object], str]] = []  # Empty cached properties: (__dict__, name).
@@ -122,7 +122,7 @@ class Isolation(Fingerprinter):
             checks_all = self._compared_bytes > _COMPARED_BYTES_MAX
             self._check_contents(tracked for tracked in self._tracked if checks_all or tracked.size > _LARGE_BYTES)
 
-    def leftover_in(self, snapshot: CapturedGlobals) -> str | None:
+    def leftover_in(self, snapshot: Reach) -> str | None:
         """Describe a change that this run's tasks left behind and that another job would see, or return None."""
         owners = _owners_of(snapshot)
         for variable in self._rebound:
@@ -189,7 +189,7 @@ class Isolation(Fingerprinter):
     def _forget_imports(self) -> None:
         """Unload the job's modules that only tasks have imported, because no snapshot covers their state."""
         for name in sys.modules.keys() - self._imported:
-            if is_local_module(name):
+            if local_files.is_local_module(name):
                 del sys.modules[name]
             else:
                 self._imported.add(name)
@@ -242,9 +242,6 @@ class Isolation(Fingerprinter):
             self._parts_of_frozen[id(frozen)] = frozen, list(parts.values())
         return self._parts_of_frozen[id(frozen)][1]
 
-    def is_job_module(self, module: str | None) -> bool:
-        return self._snapshot.is_job_module(module)
-
     def visit(self, value: Any) -> None:
         """Examine an object that `Fingerprinter` traverses."""
         if not self._is_finding_caches:
@@ -271,7 +268,7 @@ class Isolation(Fingerprinter):
 _failed_runs: deque[Isolation] = deque(maxlen=_FAILED_RUNS_MAX)
 
 
-def refuse_leftover_state(snapshot: CapturedGlobals) -> None:
+def refuse_leftover_state(snapshot: Reach) -> None:
     """Raise SpecError if a job would start from what a task of an earlier inline run has left in this process."""
     for run in _failed_runs:
         description = run.leftover_in(snapshot)
@@ -282,21 +279,22 @@ def refuse_leftover_state(snapshot: CapturedGlobals) -> None:
             )
 
 
-def _owners_of(snapshot: CapturedGlobals) -> list[ModuleType | type]:
+def _owners_of(snapshot: Reach) -> list[ModuleType | type]:
     modules = [sys.modules[name] for name in sorted(snapshot.used)]
     return [*modules, *snapshot.classes]
 
 
-def _state_of(snapshot: CapturedGlobals) -> Iterator[tuple[str, object]]:
+def _state_of(snapshot: Reach) -> Iterator[tuple[str, object]]:
     """Yield a description and an object for everything that can hold state. The last description of an object wins."""
     yield "an object that one of the job's functions is bound to", snapshot.roots
-    for function in snapshot.functions():
+    for function in snapshot.functions:
         name = function.__qualname__
         for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
             yield f"a default argument of {name}", default
         for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             yield f"closure variable {variable!r} of {name}", cell
-    yield from snapshot.described_values()
+    for reached in snapshot.reached.values():
+        yield snapshot.describe(reached), reached.value
 
 
 def _describe(variable: _Variable) -> str:

@@ -10,32 +10,25 @@ import importlib.util
 import linecache
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from functools import cache, lru_cache
+from collections.abc import Iterable
+from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from itertools import accumulate
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 import jobrunner
-from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
-from jobrunner.engine.shipping.loading.importing import is_installed
-from jobrunner.support.bytecode import (
-    Import,
-    has_imports,
-    imports,
-    nested_code,
+from jobrunner.engine.program.modules import (
+    MODULES_MAX,
+    code_with_imports,
+    codes_in,
+    imports_by_computed_name,
+    imports_in,
+    is_installed,
+    loaded_local_modules,
+    may_tolerate_missing_modules,
 )
+from jobrunner.engine.program.sources import MAIN_ALIAS, ModuleSource
 from jobrunner.support.errors import SpecError
-
-MODULES_MAX = 2_000
-# Code that uses one of these names may import any module.
-_DYNAMIC_IMPORTS = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
-# These functions of importlib, importlib.resources and pkgutil import the module that their first argument names.
-_IMPORTS_BY_NAME = frozenset({"import_module", "__import__", "files", "get_data"})
-# Code that uses one of these names may treat its imports as optional.
-_GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
-
 
 _job_files: set[str] = set()
 
@@ -73,39 +66,33 @@ def find_modules(names: Iterable[str], codes: Iterable[CodeType], optional: Iter
     return FoundModules(modules, sorted(filter(_is_installed_here, installed)), imported)
 
 
-def is_local_module(name: str) -> bool:
-    """Return True if the module is already imported and is not part of an installed package."""
-    spec = _loaded_spec(name)
-    return spec is not None and _is_local(spec)
+class _LocalFiles:
+    """The `ProgramFiles` of this process."""
+
+    def text_of(self, file: str) -> str:
+        return "".join(linecache.getlines(file))
+
+    def is_local_module(self, name: str) -> bool:
+        spec = _loaded_spec(name)
+        return spec is not None and _is_local(spec)
+
+    def is_loaded_under_alias(self, name: str) -> bool:
+        spec = _loaded_spec(name)
+        if spec is None or not spec.has_location or spec.origin is None or spec.origin in _job_files:
+            return False
+        file_name = os.path.basename(spec.origin).removesuffix(".py")
+        return file_name not in (name.rpartition(".")[2], "__init__")
+
+    def code_of_unimported(self, name: str) -> tuple[Iterable[CodeType], str]:
+        with contextlib.suppress(OSError, ValueError):
+            spec = _ModuleSearch()._spec(name)
+            if spec is not None and spec.has_location and spec.origin:
+                with open(spec.origin, "rb") as file:
+                    return codes_in(file.read(), spec.origin), spec.parent or ""
+        return (), ""
 
 
-def is_loaded_under_alias(name: str) -> bool:
-    """Return True if a program has loaded the module's file under another name, as Airflow does with a DAG's file."""
-    spec = _loaded_spec(name)
-    if spec is None or not spec.has_location or spec.origin is None or spec.origin in _job_files:
-        return False
-    file_name = os.path.basename(spec.origin).removesuffix(".py")
-    return file_name not in (name.rpartition(".")[2], "__init__")
-
-
-def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
-    """Yield the names of all modules that this code may import, resolving relative imports against `package`."""
-    for code in codes:
-        if not _DYNAMIC_IMPORTS.isdisjoint(code.co_names):
-            yield from _loaded_local_modules()
-        for name, members in _imports(code, package):
-            yield from accumulate(name.split("."), "{}.{}".format)
-            yield from (f"{name}.{member}" for member in members)
-
-
-def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
-    """Return the code objects of a local module that has not been imported, and its package name."""
-    with contextlib.suppress(OSError, SyntaxError, ValueError):
-        spec = _ModuleSearch()._spec(name)
-        if spec is not None and spec.has_location and spec.origin:
-            with open(spec.origin, "rb") as file:
-                return nested_code(compile(file.read(), spec.origin, "exec", dont_inherit=True)), spec.parent or ""
-    return (), ""
+local_files = _LocalFiles()
 
 
 class _ModuleSearch:
@@ -139,23 +126,23 @@ class _ModuleSearch:
             with open(file, "rb") as opened:
                 source = opened.read()
         except OSError:
-            source = "".join(linecache.getlines(file)).encode()
+            source = local_files.text_of(file).encode()
         self._modules[MAIN_ALIAS] = ModuleSource(MAIN_ALIAS, file, source, was_imported=True)
 
         # IPython's %run clears the module of an earlier run, and does not restore this attribute.
         package = getattr(main, "__package__", None) or ""
         if package:
             self.add_module(package)
-        self.scan(_code_with_imports(source, file), package=package)
+        self.scan(code_with_imports(source, file), package=package)
 
     def scan(self, codes: Iterable[CodeType], *, package: str, is_required: bool = False) -> None:
         """Add the modules that `codes` import, resolving relative imports against `package`."""
         for code in codes:
-            if not self._has_dynamic_imports and not _DYNAMIC_IMPORTS.isdisjoint(code.co_names):
+            if not self._has_dynamic_imports and imports_by_computed_name(code):
                 self._has_dynamic_imports = True
-                for name in _loaded_local_modules():
+                for name in loaded_local_modules(local_files):
                     self.add_module(name)
-            for name, members in _imports(code, package):
+            for name, members in imports_in(code, package):
                 self.add_module(name)
                 if self._spec(name) is not None:
                     # A member may be a module.
@@ -163,7 +150,7 @@ class _ModuleSearch:
                         self.add_module(f"{name}.{member}")
                     continue
                 self.imported |= {name, *(f"{name}.{member}" for member in members)}
-                if is_required and _GUARDS.isdisjoint(code.co_names):
+                if is_required and not may_tolerate_missing_modules(code):
                     self.installed.add(name.partition(".")[0])
 
     def finish(self) -> list[ModuleSource]:
@@ -194,7 +181,7 @@ class _ModuleSearch:
             )
 
             # For an imported module, the caller has already scanned the functions that tasks can reach.
-            self.scan(_code_with_imports(source, spec.origin), package=package, is_required=name not in sys.modules)
+            self.scan(code_with_imports(source, spec.origin), package=package, is_required=name not in sys.modules)
         return [self._modules[name] for name in sorted(self._modules)]
 
     def _spec(self, name: str) -> ModuleSpec | None:
@@ -236,10 +223,6 @@ def _is_installed_here(name: str) -> bool:
     if name in sys.stdlib_module_names or name == jobrunner.__name__:
         return False
     return name in sys.modules or importlib.util.find_spec(name) is not None
-
-
-def _loaded_local_modules() -> list[str]:
-    return [name for name in list(sys.modules) if is_local_module(name)]
 
 
 def _loaded_spec(name: str) -> ModuleSpec | None:
@@ -291,38 +274,3 @@ def _has_packages(directory: str) -> bool:
     except OSError:
         # The path is inside an archive.
         return False
-
-
-# Code objects compare by value, so a modified file misses the cache.
-@lru_cache(maxsize=4 * MODULES_MAX)
-def _import_statements(code: CodeType) -> list[Import]:
-    return list(imports(code, _IMPORTS_BY_NAME))
-
-
-def _may_import(code: CodeType) -> bool:
-    return has_imports(code) or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)
-
-
-def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield (module name, imported names) for each import in a code object."""
-    if not _may_import(code):
-        return
-    for level, name, members in _import_statements(code):
-        if not level:
-            yield name, members
-        elif package:
-            parent = package.rsplit(".", level - 1)[0]
-            # In `from . import x`, the name is empty.
-            absolute = f"{parent}.{name}".rstrip(".")
-            yield absolute, members
-
-
-# Each job visits its modules in the same order, so a smaller cache would never hit.
-@lru_cache(maxsize=MODULES_MAX)
-def _code_with_imports(source: bytes, file: str) -> Iterable[CodeType]:
-    try:
-        codes = nested_code(compile(source, file, "exec", dont_inherit=True))
-    except SyntaxError, ValueError:
-        # Importing the module in a task raises the same error.
-        return []
-    return [code for code in codes if _may_import(code) or not _DYNAMIC_IMPORTS.isdisjoint(code.co_names)]

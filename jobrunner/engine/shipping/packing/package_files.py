@@ -13,9 +13,10 @@ from urllib.parse import unquote
 import msgspec
 
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.engine.shipping.bundle import ModuleSource, PackageFiles
+from jobrunner.engine.program.modules import is_installed
+from jobrunner.engine.program.sources import ModuleSource
+from jobrunner.engine.shipping.bundle import PackageFiles
 from jobrunner.engine.shipping.distributions import installed_distributions
-from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shipping.packing.side_files import FoundFile, load_files
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError

@@ -7,12 +7,11 @@ values that the functions can reach. Installed packages are imported from the wo
 import contextlib
 import inspect
 import io
-import linecache
 import os
 import pickle
 import sys
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
@@ -21,22 +20,25 @@ import msgspec
 
 import jobrunner
 from jobrunner.data.formats.registry import is_built_in
-from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.data.storage.blobs import BlobSpools, read_stored
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, ModuleSource, StoredPickle, pack_code, pickle_code
+from jobrunner.engine.program.checks.compared_paths import compares_paths_in
+from jobrunner.engine.program.checks.table_writes import refuse_table_writes
+from jobrunner.engine.program.modules import is_installed
+from jobrunner.engine.program.reach import Reach, reach_of
+from jobrunner.engine.program.sources import ModuleSource
+from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, StoredPickle, pack_code, pickle_code
 from jobrunner.engine.shipping.distributions import versions_of
-from jobrunner.engine.shipping.loading.importing import is_installed
-from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in
 from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
-from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root
+from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root, local_files
 from jobrunner.engine.shipping.packing.package_files import read_packages
 from jobrunner.engine.shipping.packing.side_files import read_side_files
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
-from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
+from jobrunner.engine.shipping.packing.snapshot import Snapshot
 from jobrunner.engine.shipping.variables import resolve_env, store_env
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import OpaqueSplit
 
 # Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
 _FILES_DIVISOR = 16
@@ -51,12 +53,14 @@ def pack_job(
     job: JobGraph,
     spools: BlobSpools | None = None,
     *,
-    snapshot: CapturedGlobals | None = None,
+    snapshot: Reach | None = None,
+    given: Sequence[object] = (),
     in_place: bool = False,
     bytes_max: int = 1 << 30,
 ) -> bytes:
     """Serialize the job's functions and everything they ship with. Large files become blobs in `spools`.
 
+    `given` has what tasks get besides code: the job's URLs and parameters, and its input other than files.
     With `in_place`, tasks use the original files of packages, so only the code ships.
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
@@ -72,10 +76,10 @@ def pack_job(
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = dependencies.local
     # A module that writes a table at its top level would write it again whenever a worker imports it.
-    refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported)
+    refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported, local_files)
 
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
-    versions = versions_of(dependencies.imported | snapshot.installed_modules())
+    versions = versions_of(dependencies.imported | snapshot.installed_modules)
     requirements = None
     projects: list[Path] = []  # The local project directories among the requirements.
     if job.requirements:
@@ -87,10 +91,10 @@ def pack_job(
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
 
     packages = None if in_place else read_packages(modules, projects, spools)
-    # Paths that the job compares must not change.
-    if packages and not compares_paths_in(snapshot, packages.roots):
-        # Redirect paths into these packages to the worker's copy.
-        snapshot.package_roots = tuple(packages.roots)
+    # Paths into these packages are redirected to the worker's copy, but paths that the job compares must not change.
+    redirected: tuple[str, ...] = ()
+    if packages and not _compares_paths(snapshot, packages.roots, given):
+        redirected = tuple(packages.roots)
 
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
@@ -108,11 +112,20 @@ def pack_job(
         reuse_processes=job.keeps_processes,
         release=jobrunner.__version__,
     )
-    return _pack_with_values(job, bundle, snapshot, spools, bytes_max=bytes_max)
+    return _pack_with_values(job, bundle, Snapshot(snapshot, redirected), spools, bytes_max=bytes_max)
+
+
+def _compares_paths(snapshot: Reach, directories: Iterable[str], given: Sequence[object]) -> bool:
+    prefixes = tuple(directory + os.sep for directory in directories)
+    if compares_paths_in(snapshot, prefixes, given, local_files):
+        return True
+    splits = (split for split in given if isinstance(split, OpaqueSplit))
+    contents = (b"".join(read_stored(split.data)) if split.is_stored else split.data for split in splits)
+    return any(os.fsencode(prefix) in content for content in contents for prefix in prefixes)
 
 
 def _pack_with_values(
-    job: JobGraph, bundle: Bundle, snapshot: CapturedGlobals, spools: BlobSpools, *, bytes_max: int
+    job: JobGraph, bundle: Bundle, snapshot: Snapshot, spools: BlobSpools, *, bytes_max: int
 ) -> bytes:
     """Pickle the snapshot into the space that the rest of the bundle leaves, and return the packed bundle."""
     sizes = _sizes_by_name(bundle)
@@ -153,8 +166,8 @@ def _sizes_by_name(bundle: Bundle) -> dict[str, int]:
     return sizes | {file.name: len(file.data) for file in (*bundle.files, *wheels)}
 
 
-def snapshot_of(job: JobGraph) -> CapturedGlobals:
-    return CapturedGlobals(shipped_functions(job), job.module)
+def snapshot_of(job: JobGraph) -> Reach:
+    return reach_of(shipped_functions(job), job.module, local_files)
 
 
 def may_have_user_code(job: JobGraph) -> bool:
@@ -174,7 +187,7 @@ class _ForeignCodeFinder(pickle.Pickler):
         return NotImplemented
 
 
-def _runs_top_level(module: ModuleSource, snapshot: CapturedGlobals) -> bool:
+def _runs_top_level(module: ModuleSource, snapshot: Reach) -> bool:
     """Return False for a module that starts empty on workers, because its top level submits the job."""
     saved = snapshot.modules.get(module.name)
     return saved is None or saved.is_importable
@@ -184,7 +197,7 @@ def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) ->
     """Return the source of functions defined outside the job's modules, such as in notebook cells, for tracebacks."""
     known = {module.file for module in modules}
     files = {code.co_filename for code in codes}
-    texts = {file: "".join(linecache.getlines(file)) for file in sorted(files - known) if not is_installed(file)}
+    texts = {file: local_files.text_of(file) for file in sorted(files - known) if not is_installed(file)}
     return {file: text for file, text in texts.items() if text}
 
 

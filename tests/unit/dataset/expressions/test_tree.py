@@ -15,7 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.dataset.expressions.functions import can_fail
 from jobrunner.dataset.expressions.tree import columns_in, conjuncts, disjuncts, functions_in, substitute
-from jobrunner.engine.shipping.loading.fingerprint import Fingerprinter
+from jobrunner.engine.program.fingerprint import Fingerprinter
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
 
 A = jr.col("a")
@@ -146,12 +146,8 @@ def test_parts_of_expression() -> None:
 
 
 def test_fingerprint_covers_function_and_constants() -> None:
-    class Everything(Fingerprinter):
-        def is_job_module(self, module: str | None) -> bool:
-            return module == __name__
-
     def fingerprint(function: Callable[..., object], constant: object, kind: str = "int64") -> bytes:
-        return Everything().fingerprint(jr.apply(function, A + constant, type=kind))
+        return Fingerprinter(lambda module: module == __name__).fingerprint(jr.apply(function, A + constant, type=kind))
 
     prints = [
         fingerprint(lambda a: 1, 1),

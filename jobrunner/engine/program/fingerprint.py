@@ -11,24 +11,28 @@ import marshal
 import os
 import sys
 import threading
-import types
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from enum import EnumType
 from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.data.columns.polars_constants import serialize_sorted
-from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name, is_random_generator
-from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
-from jobrunner.support.annotations import signature_of
+from jobrunner.engine.program.libraries import (
+    FIELDS_ATTRIBUTES,
+    KERNEL_MODULES,
+    compiled_fields,
+    library_of,
+    pickled_parts,
+)
+from jobrunner.engine.program.modules import look_up, module_of_globals
+from jobrunner.engine.program.sources import MAIN_ALIAS
+from jobrunner.engine.shipping.bundle import REDUCERS, CachedFunction
 from jobrunner.support.bytecode import global_names
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})  # Types without components.
 LARGE_ATOM_BYTES = 1024
-MISSING: Any = object()
 
 # The last version whose output does not depend on identity or interning.
 _MARSHAL_VERSION = 2
@@ -39,51 +43,18 @@ _FEW_PARTS = 64
 # A handle is an object with unpicklable state, such as a client. Containers from these modules are never handles.
 CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 
-# Loggers, progress bars and widgets lead to a notebook's kernel, and from there to all variables of the notebook.
-_KERNEL_MODULES = ("ipykernel.", "IPython.terminal.", "marimo._runtime.context.", "marimo._messaging.streams")
-
-_FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
-
-_DUCKDB_TABLES = """
-    SELECT format('"{}"."{}"."{}"', database_name, schema_name, replace(table_name, '"', '""'))
-    FROM duckdb_tables() JOIN duckdb_databases() USING (database_name) WHERE path IS NULL
-"""
-
-
-def _memory_writes(value: Any) -> int:
-    """Return a number that changes with a SQLite or DuckDB database without a file, or 0 for other values."""
-    duckdb = sys.modules.get("duckdb")
-    if duckdb is not None and isinstance(value, duckdb.DuckDBPyConnection):
-        # A cursor leaves the connection's pending result alone. The connection may be closed.
-        with contextlib.suppress(duckdb.Error), value.cursor() as cursor:
-            tables = [name for (name,) in cursor.execute(_DUCKDB_TABLES).fetchall()]
-            # DuckDB does not count its changes.
-            digests = (
-                cursor.execute(f"SELECT sum(hash(t)) FROM (SELECT row(*COLUMNS(*)) t FROM {name})").fetchone()
-                for name in tables
-            )
-            return sum(1 + (digest or 0) for (digest,) in digests) % 2**63
-    sqlite = sys.modules.get("sqlite3")
-    if sqlite is None or not isinstance(value, sqlite.Connection):
-        return 0
-    # The connection may be closed, or belong to another thread.
-    with contextlib.suppress(sqlite.Error):
-        # Unlike the connection's own cursors, this one has no `row_factory`.
-        cursor = sqlite.Cursor(value)
-        (_, _, file), *_ = cursor.execute("PRAGMA database_list").fetchall()
-        [(schema_changes,)] = cursor.execute("PRAGMA schema_version").fetchall()
-        return 0 if file else int(value.total_changes + schema_changes)
-    return 0
 
 
 class Fingerprinter:
-    """Base class for computing fingerprints. Subclasses override `visit` to discover the objects a value references.
+    """Computes fingerprints. Subclasses override `visit` to discover the objects that a value references.
 
+    `is_job_module` tells whether a module ships with the job. Functions of other modules count only by their names.
     After a call to `fingerprint`, `size` approximates the value's size in bytes and exceeds the size of any component.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_job_module: Callable[[str | None], bool] = lambda module: False) -> None:
+        self.is_job_module = is_job_module
         self.class_numbers: dict[int, int] = {}  # The job's own classes, by `id()`. Numbers replace their names.
         self.generators: dict[int, object] = {}  # All RNGs seen so far, by id.
         self.size = 0
@@ -95,10 +66,6 @@ class Fingerprinter:
         self._unpicklable_count = 0
         self._strings: list[str] | None = None  # If a subclass sets a list, it receives the strings that are hashed.
         self._memo: dict[int, tuple[object, object]] = {}  # Keeps the objects alive, so that their ids stay unique.
-
-    def is_job_module(self, module: str | None) -> bool:
-        """Return whether this module ships with the job."""
-        raise NotImplementedError
 
     def visit(self, value: Any) -> None:
         """Handle an object before its components are visited. Not called for small atoms."""
@@ -127,15 +94,11 @@ class Fingerprinter:
         if isinstance(cls, EnumType):
             members: Any = cls.__members__
             parts += [(name, member._value_) for name, member in members.items()]
-        elif has_custom_metaclass(cls):  # For example pydantic's, which compiles field defaults.
+        elif has_custom_metaclass(cls):
             with contextlib.suppress(Exception):
-                # A model that names a later class has only placeholders until its first use.
-                if vars(cls).get("__pydantic_complete__") is False:
-                    cls.model_rebuild(raise_errors=False)  # type: ignore[attr-defined]
-                parts += [(parameter.name, parameter.default) for parameter in signature_of(cls).parameters.values()]
-                parts.append(vars(cls).get("model_config"))
+                parts += compiled_fields(cls)
 
-        for name in _FIELD_LISTS:
+        for name in FIELDS_ATTRIBUTES:
             fields = vars(cls).get(name, ())
             if isinstance(fields, dict):
                 fields = fields.values()
@@ -246,7 +209,7 @@ class Fingerprinter:
 
     def _represent_instance(self, value: Any) -> Any:
         cls = type(value)
-        if str(cls.__module__).startswith(_KERNEL_MODULES):
+        if str(cls.__module__).startswith(KERNEL_MODULES):
             self._unpicklable_count += 1
             self.handle = cls
             return "handle", cls.__qualname__
@@ -263,7 +226,7 @@ class Fingerprinter:
         except Exception:
             # Possibly a lock or a connection, or an error in a user-defined __reduce__.
             self._unpicklable_count += 1
-            self.memory_writes += _memory_writes(value)
+            self.memory_writes += library_of(cls).memory_writes(value) or 0
             if cls is ContextVar:
                 parts = [cls, value.get(None)]
             else:
@@ -285,12 +248,10 @@ class Fingerprinter:
         """Return the components that pickle would save."""
         if type(value) is CachedFunction and not self.is_library_object(value):  # A functools.cache wrapper.
             return [value.__wrapped__, value.cache_parameters()]
-        package = str(type(value).__module__).partition(".")[0]
-        if package == "polars" and isinstance(value, sys.modules[package].Expr):
-            return [type(value), serialize_sorted(value)]
+        if parts := library_of(type(value)).hashed_parts(value):
+            return parts
 
-        reduce_tensor = tensor_reducers().get(type(value))
-        reduced = reduce_tensor(value) if reduce_tensor else _reduce_like_pickler(value)
+        reduced = _reduce_like_pickler(value)
         if isinstance(reduced, str):  # The name of a global.
             module = getattr(value, "__module__", None)
             self.visit(sys.modules.get(module or ""))
@@ -298,34 +259,7 @@ class Fingerprinter:
             if self.is_job_module(module):
                 attributes = alias_value(value) if is_type_alias(value) else getattr(value, "__dict__", None)
             return [_without_main_alias(module), reduced, attributes]
-        constructor, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
-        if getattr(constructor, "__name__", "") == "_restore_array" and constructor.__module__ == "pyarrow.lib":
-            arguments = _without_null_counts(reduced[1][0])
-        return [constructor, arguments, state, items and list(items), pairs and dict(pairs)]
-
-
-def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | None:
-    """Return the pickled parts of an Arrow array without its null count, which is -1 until something has read it."""
-    if array is None:
-        return None
-    data_type, length, _, offset, buffers, children, dictionary = array
-    return (
-        data_type,
-        length,
-        offset,
-        buffers,
-        list(map(_without_null_counts, children)),
-        _without_null_counts(dictionary),
-    )
-
-
-def reduce_native_function(value: Any) -> tuple[object, ...] | None:
-    """Refer by name to a function of nanobind, such as duckdb.connect, which cannot pickle itself."""
-    if type(value).__name__ != "nb_func":
-        return None
-    module = sys.modules.get(value.__module__)
-    name = value.__name__
-    return (getattr, (module, name)) if getattr(module, name, None) is value else None
+        return pickled_parts(reduced)
 
 
 def _reduce_like_pickler(value: object) -> Any:
@@ -333,8 +267,7 @@ def _reduce_like_pickler(value: object) -> Any:
         return reduce_environment(value)
     if reducer := REDUCERS.get(type(value)):
         return reducer(value)
-    # pydantic.validate_call needs its own reducer.
-    return reduce_validated_call(value) or reduce_native_function(value) or value.__reduce_ex__(5)
+    return library_of(type(value)).reduce(value) or value.__reduce_ex__(5)
 
 
 def reduce_environment(environment: object) -> tuple[object, ...]:
@@ -361,40 +294,6 @@ def alias_value(alias: Any) -> object:
     except NameError:
         # It uses a name that exists only under TYPE_CHECKING.
         return Any
-
-
-def is_lazy_import(value: object) -> bool:
-    return type(value) is getattr(types, "LazyImportType", None)
-
-
-def resolve_global(namespace: dict[str, Any], name: str) -> Any:
-    """Return a global, or MISSING. A `lazy import` is resolved if its module exists."""
-    if is_lazy_import(namespace.get(name)):
-        with contextlib.suppress(ImportError):
-            namespace[name] = namespace[name].resolve()
-    return namespace.get(name, MISSING)
-
-
-def look_up(owner: object, path: str) -> Any:
-    """Return the attribute at a dotted path, or MISSING. The `__getattr__` of a module or class is not called."""
-    for name in path.split("."):
-        if owner is None or owner is MISSING:
-            return MISSING
-        if isinstance(owner, ModuleType):
-            owner = resolve_global(vars(owner), name)
-        elif isinstance(owner, type):
-            owner = vars(owner).get(name, MISSING)
-        else:
-            owner = getattr(owner, name, MISSING)
-    return owner
-
-
-def module_of_globals(function: FunctionType) -> ModuleType | None:
-    """Return the imported module that provides the function's globals, if any."""
-    module = sys.modules.get(function.__globals__.get("__name__") or "")
-    if getattr(module, "__dict__", None) is function.__globals__:
-        return module
-    return None
 
 
 def _without_main_alias(module: str | None) -> str | None:

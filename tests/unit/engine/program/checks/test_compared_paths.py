@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in
-from jobrunner.engine.shipping.packing.snapshot import CapturedGlobals
+from jobrunner.engine.program.checks.compared_paths import compares_paths_in
+from jobrunner.engine.program.reach import reach_of
+from jobrunner.engine.shipping.packing.local_modules import local_files
 
 PETS = Path("/project/pets")
 CAT = "/project/pets/cat.png"
@@ -42,4 +43,5 @@ def other_than(skipped: str):
     ],
 )
 def test_comparing_differs_from_opening(function, compares: bool) -> None:
-    assert compares_paths_in(CapturedGlobals(function, None), [str(PETS)]) == compares
+    reach = reach_of(function, None, local_files)
+    assert compares_paths_in(reach, (f"{PETS}/",), [], local_files) == compares

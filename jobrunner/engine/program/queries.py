@@ -8,15 +8,15 @@ all data of the module is sent for `query` and `eval`, and all of its tables for
 """
 
 import ast
-import linecache
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import lru_cache
 from types import FunctionType, ModuleType
 
-from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
-from jobrunner.engine.shipping.packing.local_modules import is_local_module
+from jobrunner.engine.program.libraries import library_of
+from jobrunner.engine.program.sources import ProgramFiles, syntax_tree
+from jobrunner.engine.program.top_level import top_level_of
 from jobrunner.support.bytecode import assigned_globals, global_names, nested_code
 
 _READS_VARIABLES = frozenset({"query", "eval"})
@@ -26,8 +26,7 @@ QUERY_METHODS = _READS_VARIABLES | _OPENS_TABLE | {"sql", "execute", "executeman
 _VARIABLE_IN_TEXT = re.compile(r"@(?<!\w@)(\w+)")
 _ATTRIBUTES_IN_TEXT = re.compile(r"@(?<!\w@)\w+\.([\w.]+)")
 _TABLE_IN_TEXT = re.compile(r"""(?:\b(?:from|join|pivot|unpivot|summarize|table)\s|[,(])\s*["']?(\w+)""", re.IGNORECASE)
-_TABLE_PACKAGES = frozenset({"pandas", "polars", "pyarrow", "numpy", "duckdb", "_duckdb"})
-_DATA_PACKAGES = _TABLE_PACKAGES | {"argparse", "datetime", "decimal", "re", "types", "uuid"}
+_DATA_PACKAGES = {"argparse", "datetime", "decimal", "re", "types", "uuid"}
 _DATA_TYPES = (type(None), int, float, complex, str, bytes, list, tuple, set, frozenset, dict, range)
 
 
@@ -48,12 +47,14 @@ def attributes_in(strings: Sequence[str]) -> list[str]:
     return sorted({name for path in _ATTRIBUTES_IN_TEXT.findall(text) for name in path.split(".")})
 
 
-def named_in_computed_text(function: FunctionType, module: ModuleType) -> Iterator[tuple[str, set[str]]]:
+def named_in_computed_text(
+    function: FunctionType, module: ModuleType, files: ProgramFiles
+) -> Iterator[tuple[str, set[str]]]:
     """Yield (module name, globals) for the data that the computed queries of a function in `module` may name.
 
     Globals that only the main program defines are left out. Tasks lack them, and so cannot see a wrong value.
     """
-    source = "".join(linecache.getlines(function.__code__.co_filename))
+    source = files.text_of(function.__code__.co_filename)
     methods = _methods_with_computed_text(function, source)
     if not methods:
         return
@@ -64,10 +65,10 @@ def named_in_computed_text(function: FunctionType, module: ModuleType) -> Iterat
         yield module.__name__, {name for name, value in namespace.items() if _is_table(value)}
         return
 
-    yield module.__name__, {name for name, value in namespace.items() if _is_data(value)}
+    yield module.__name__, {name for name, value in namespace.items() if _is_data(value, files)}
     for imported in namespace.values():
-        if type(imported) is ModuleType and is_local_module(imported.__name__):
-            yield imported.__name__, {name for name, value in vars(imported).items() if _is_data(value)}
+        if type(imported) is ModuleType and files.is_local_module(imported.__name__):
+            yield imported.__name__, {name for name, value in vars(imported).items() if _is_data(value, files)}
 
 
 def _methods_with_computed_text(function: FunctionType, source: str) -> set[str]:
@@ -103,7 +104,7 @@ def _may_call_duckdb(call: ast.Call, namespace: Mapping[str, object], source: st
 @lru_cache(maxsize=8)
 def _query_calls(source: str) -> list[tuple[str, ast.Call]]:
     calls = []
-    for node in ast.walk(_parse(source)):
+    for node in ast.walk(syntax_tree(source)):
         match node:
             case ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name)) if name in QUERY_METHODS:
                 calls.append((name, node))
@@ -113,40 +114,31 @@ def _query_calls(source: str) -> list[tuple[str, ast.Call]]:
 @lru_cache(maxsize=8)
 def _main_program_names(source: str) -> set[str]:
     """Return the globals that a module assigns only under its main guard."""
-    module = _parse(source)
-    names = set[str]()
-    for statement in module.body:
-        if isinstance(statement, ast.If) and is_main_guard(statement):
-            variables = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
-            names.update(node.id for node in variables if isinstance(node.ctx, ast.Store))
-            statement.body = [ast.copy_location(ast.Pass(), statement)]
-        elif isinstance(statement, ast.ImportFrom) and statement.names[0].name == "*":
-            return set()
+    statements, guards = top_level_of(source)
+    if any(isinstance(node, ast.ImportFrom) and node.names[0].name == "*" for node in statements):
+        return set()
 
-    imported = compile(module, "<module>", "exec", dont_inherit=True)
+    variables = (node for guard in guards for node in ast.walk(guard) if isinstance(node, ast.Name))
+    names = {node.id for node in variables if isinstance(node.ctx, ast.Store)}
+    otherwise = [statement for guard in guards for statement in guard.orelse]
+    imported = compile(ast.Module([*statements, *otherwise], []), "<module>", "exec", dont_inherit=True)
     return names - {*imported.co_names, *assigned_globals(imported)}
 
 
-def _parse(source: str) -> ast.Module:
-    try:
-        return parse_module(source)
-    except SyntaxError:
-        # The file was edited after its import.
-        return parse_module("")
-
-
-def _is_data(value: object) -> bool:
+def _is_data(value: object, files: ProgramFiles) -> bool:
     """Return whether a global is a value to compute with, unlike code or a library's client."""
     cls = type(value)
-    is_job_instance = cls.__module__ == "__main__" or is_local_module(cls.__module__)
-    return is_job_instance or issubclass(cls, _DATA_TYPES) or _is_from(cls, _DATA_PACKAGES)
+    is_job_instance = cls.__module__ == "__main__" or files.is_local_module(cls.__module__)
+    return (
+        is_job_instance or issubclass(cls, _DATA_TYPES) or library_of(cls).has_tables or _is_from(cls, _DATA_PACKAGES)
+    )
 
 
 def _is_table(value: object) -> bool:
     """Return whether an SQL engine could read a global as a table. DuckDB also takes a dict of arrays."""
     if type(value) is dict:
         value = next(iter(value.values()), None)
-    return _is_from(type(value), _TABLE_PACKAGES)
+    return library_of(type(value)).has_tables
 
 
 def _is_from(cls: type, packages: Set[str]) -> bool:

@@ -7,12 +7,11 @@ tables in native code. So the submitter recognizes such calls by their names.
 import ast
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
 from itertools import accumulate
 
-from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
-from jobrunner.engine.shipping.loading.importing import MAIN_GUARD_HINT, is_main_guard, parse_module
-from jobrunner.engine.shipping.packing.local_modules import imported_names
+from jobrunner.engine.program.modules import imported_names
+from jobrunner.engine.program.sources import MAIN_ALIAS, ModuleSource, ProgramFiles, called_name
+from jobrunner.engine.program.top_level import MAIN_GUARD_HINT, nodes_run_on_import
 from jobrunner.support.errors import SpecError
 
 _FORMATS = (
@@ -28,7 +27,7 @@ _OPENS_TABLE = "DeltaTable|create_table|create_table_if_not_exists|load_table"
 _NOT_FILES = ("None", "sys.stdout", "sys.stderr")
 
 
-def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -> None:
+def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str], files: ProgramFiles) -> None:
     """Raise SpecError if a worker that imports the `roots` would repeat a write of the submitter."""
     pattern = f"{_WRITE}|{_OPENS_TABLE}".encode()
     if not any(module.was_imported and re.search(pattern, module.source) for module in modules):
@@ -42,40 +41,9 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
     while pending:
         for name in accumulate(pending.pop().split("."), "{}.{}".format):
             if (module := unread.pop(name, None)) is not None:
-                nodes = _top_level_of(module.source, module.file)
+                nodes = list(nodes_run_on_import(module.source))
                 _refuse_writes(nodes, module.file)
-                pending += _imports(nodes, module)
-
-
-@lru_cache(maxsize=32)  # Each run of a program ships the same modules.
-def _top_level_of(source: bytes, file: str) -> list[ast.AST]:
-    try:
-        return list(_nodes_run_on_import(parse_module(source, file)))
-    except SyntaxError, ValueError:
-        # The file was edited after its import. Workers report the error.
-        return []
-
-
-def _nodes_run_on_import(tree: ast.Module) -> Iterator[ast.AST]:
-    """Yield the nodes that a worker's import may run, in the order of the source."""
-    pending: list[ast.AST] = [tree]
-    while pending:
-        node = pending.pop()
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            continue
-        if isinstance(node, ast.If) and _has_main_guard(node):
-            pending += reversed(node.orelse)
-            continue
-        yield node
-        pending += reversed(list(ast.iter_child_nodes(node)))
-
-
-def _has_main_guard(statement: ast.If) -> bool:
-    """Return True for a main guard, even if it has further conditions."""
-    conditions = [statement.test]
-    if isinstance(statement.test, ast.BoolOp) and isinstance(statement.test.op, ast.And):
-        conditions = statement.test.values
-    return any(is_main_guard(ast.If(condition, [], [])) for condition in conditions)
+                pending += _imports(nodes, module, files)
 
 
 def _refuse_writes(nodes: Sequence[ast.AST], file: str) -> None:
@@ -86,13 +54,13 @@ def _refuse_writes(nodes: Sequence[ast.AST], file: str) -> None:
             continue
         if _writes_file(node, is_statement=node in statements) or _changes_table(node, tables):
             raise SpecError(
-                f"{file}, line {node.lineno}: {_called_name(node)}() writes a table at the top level, and would run "
+                f"{file}, line {node.lineno}: {called_name(node)}() writes a table at the top level, and would run "
                 f"again on every worker that imports the file: {MAIN_GUARD_HINT}"
             )
 
 
 def _writes_file(call: ast.Call, *, is_statement: bool) -> bool:
-    name = _called_name(call)
+    name = called_name(call)
     if call.args and ast.unparse(call.args[0]) in _NOT_FILES:
         return False
     if is_statement:
@@ -125,23 +93,15 @@ def _table_variables(nodes: Iterable[ast.AST]) -> set[str]:
 def _opens_table(node: ast.expr) -> bool:
     if not isinstance(node, ast.Call):
         return False
-    name = _called_name(node)
+    name = called_name(node)
     # A catalog's `load_table` is a method, so a plain function of that name must be the user's own.
     is_method = isinstance(node.func, ast.Attribute)
     return name == "DeltaTable" or (is_method and re.fullmatch(_OPENS_TABLE, name) is not None)
 
 
-def _called_name(call: ast.Call) -> str:
-    match call.func:
-        case ast.Attribute(attr=name) | ast.Name(id=name):
-            return name
-        case _:
-            return ""
-
-
-def _imports(nodes: Iterable[ast.AST], module: ModuleSource) -> Iterator[str]:
+def _imports(nodes: Iterable[ast.AST], module: ModuleSource, files: ProgramFiles) -> Iterator[str]:
     statements: list[ast.stmt] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
     code = compile(ast.Module(statements, []), module.file, "exec", dont_inherit=True)
     is_package = module.search is not None
     package = module.name if is_package else module.name.rpartition(".")[0]
-    return imported_names([code], package)
+    return imported_names([code], package, files)

@@ -24,7 +24,6 @@ from collections.abc import Collection, Iterable
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
-from importlib.util import find_spec
 from pathlib import PosixPath, PurePosixPath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType, MethodType, ModuleType
 from typing import Any
@@ -32,8 +31,8 @@ from typing import Any
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name
 from jobrunner.engine.functions.traits import FunctionTraits, user_functions
-from jobrunner.engine.shipping.loading.fingerprint import ATOMS, look_up
-from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.engine.program.fingerprint import ATOMS
+from jobrunner.engine.program.modules import is_installed, look_up
 from jobrunner.engine.shuffle import repartition
 from jobrunner.support.bytecode import (
     changes_attributes,
@@ -66,15 +65,25 @@ _UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting o
 _FILE_NAMES = re.compile(r"open|read|write|save|load$|[Ff]ile|Path|memmap|memory_map")  # In the stateless modules.
 
 
-def may_leave_state(functions: Iterable[object], *, with_timeout: Collection[object] = ()) -> bool:
-    """Return False only if calling these functions cannot affect a later task in the same process."""
+def may_leave_state(
+    functions: Iterable[object], *, with_timeout: Collection[object] = (), shipped: Iterable[str] = ()
+) -> bool:
+    """Return False only if calling these functions cannot affect a later task in the same process.
+
+    `shipped` has the names of the job's modules. Any other module that a function imports is a library.
+    """
     timed_ids = set(map(id, with_timeout))
     called = [called for function in functions for called in user_functions(function) if not _is_built_in(called)]
     if _reaches_state([function for function in called if id(function) not in timed_ids], set()):
         return True
 
     has_close = any(hasattr(function, "close") for function in with_timeout)
-    return has_close or _reaches_state(_shared_parts(with_timeout), set(), trusts_libraries=True)
+    names = set[str]()
+    if has_close or _reaches_state(_shared_parts(with_timeout), names, trusts_libraries=True):
+        return True
+    # A module that only tasks import has no values yet that could be searched.
+    packages = {name.partition(".")[0] for name in names}
+    return any(name in packages and name not in sys.modules for name in shipped)
 
 
 def may_use_files(function: object) -> bool:
@@ -185,12 +194,11 @@ def _is_library_code(value: object) -> bool:
     return _is_library_code(module) and look_up(module, getattr(value, "__qualname__", "")) is value
 
 
-def _is_library_name(module: str) -> bool:
+def _may_be_library(module: str) -> bool:
     package = module.partition(".")[0]
     if package in sys.modules:
         return _is_library_code(sys.modules[package])
-    spec = find_spec(package) if package else None
-    return spec is not None and is_installed(spec.origin or "")
+    return bool(package)
 
 
 def _function_referents(
@@ -205,7 +213,7 @@ def _function_referents(
 
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
     for name in imported_modules(code):
-        if trusts_libraries and _is_library_name(name):
+        if trusts_libraries and _may_be_library(name):
             continue
         if not _is_stateless_module(name) or name not in sys.modules:
             return None

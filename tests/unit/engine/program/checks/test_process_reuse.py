@@ -16,7 +16,7 @@ import pyarrow.compute
 import pytest
 
 from jobrunner import Count, Sum, batch, counter, param
-from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
+from jobrunner.engine.program.checks.process_reuse import may_leave_state
 
 COUNTS: Counter[str] = Counter()
 STOP = frozenset({"a", "the"})
@@ -195,3 +195,10 @@ def test_only_the_users_state_counts_with_a_timeout(source: str, is_stateful: bo
     names: dict[str, object] = {"__name__": "users_module"}
     exec(source, names)
     assert may_leave_state([names["f"]], with_timeout=[names["f"]]) == is_stateful
+
+
+@pytest.mark.parametrize(("shipped", "is_stateful"), [([], False), (["unimported"], True)])
+def test_module_that_only_tasks_import_has_state_unless_it_is_a_library(shipped, is_stateful):
+    names = {"__name__": "users_module"}
+    exec("def f(line):\n import unimported.part", names)
+    assert may_leave_state([names["f"]], with_timeout=[names["f"]], shipped=shipped) == is_stateful

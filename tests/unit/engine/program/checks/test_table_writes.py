@@ -7,14 +7,15 @@ import pytest
 
 from jobrunner import SpecError
 from jobrunner.cli.target import load_target
-from jobrunner.engine.shipping.bundle import ModuleSource
-from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
+from jobrunner.engine.program.checks.table_writes import refuse_table_writes
+from jobrunner.engine.program.sources import ModuleSource
+from jobrunner.engine.shipping.packing.local_modules import local_files
 from jobrunner.testing import run_inline
 
 
 def check(**sources: str) -> None:
     modules = [ModuleSource(name, f"{name}.py", text.encode(), was_imported=True) for name, text in sources.items()]
-    refuse_table_writes(modules, ["job"])
+    refuse_table_writes(modules, ["job"], local_files)
 
 
 @pytest.mark.parametrize(
