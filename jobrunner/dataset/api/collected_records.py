@@ -7,6 +7,7 @@ import base64
 import json
 import sys
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from jobrunner.client.submission.planning_lock import planning_lock
@@ -47,6 +48,8 @@ def load_records(lines: list[str], classes: Sequence[type], result: "JobResult")
     # An earlier run has numbered the classes in the order in which it reached them, which depends on its globals.
     if header.job != result.id and header.names:
         indexes = {name: index for index, name in enumerate(class_names())}
+        short_names = class_names(attrgetter("__qualname__"))  # As releases before 0.3.0 have stored them.
+        indexes |= {name: index for index, name in enumerate(short_names)}
         order = [indexes.get(header.names[index], -1) if index >= 0 else -1 for index in order]
         missing_names = [name for name in header.names if name not in indexes]
     order_classes(tuple(order), header.memo_size)

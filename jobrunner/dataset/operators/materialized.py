@@ -12,7 +12,7 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset.operators.chain import Operator, small_batches
 from jobrunner.dataset.operators.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.engine.functions.context import named_output
-from jobrunner.engine.functions.pickling import PortablePickler, load_portable, portable_names
+from jobrunner.engine.functions.pickling import PortablePickler, load_portable, portable_names, short_portable_names
 from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.protocol.values import FIELDS_OUTPUT
 
@@ -27,7 +27,7 @@ class RecordDecoder:
     """It holds the classes of the job that has written the records, so they ship with each job that reads them."""
 
     def __init__(self, classes: Sequence[type]) -> None:
-        self._classes = portable_names(classes)
+        self._classes = portable_names(classes) | short_portable_names(classes)
 
     def __call__(self, line: str) -> object:
         return load_portable(base64.b64decode(line), self._classes)

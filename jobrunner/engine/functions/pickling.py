@@ -541,13 +541,30 @@ class _GraphPickler(pickle._Pickler):
 # --- pickles for other jobs ------------------------------------------------------------------------------------------
 
 
+def _full_name(cls: type) -> str:
+    module = str(cls.__module__)
+    # Workers import the script under another name, which also starts with underscores.
+    is_of_script = module.startswith("__")
+    return f"{'__main__' if is_of_script else module}:{cls.__qualname__}"
+
+
 def portable_names(classes: Sequence[type]) -> dict[str, type]:
-    """Give a job's classes names that do not depend on its other classes, unless those have the same name."""
+    """Give a job's classes names that do not depend on its other classes, unless one module has two of a name."""
+    return _numbered(sorted(classes, key=field_names_of), _full_name)
+
+
+def short_portable_names(classes: Sequence[type]) -> dict[str, type]:
+    """Return the names in what releases before 0.3.0 have stored. They lack the module."""
+    return _numbered(classes, attrgetter("__qualname__"))
+
+
+def _numbered(classes: Sequence[type], name_of: Callable[[type], str]) -> dict[str, type]:
     counts = Counter[str]()
     named = {}
     for cls in classes:
-        counts[cls.__qualname__] += 1
-        named[f"{cls.__qualname__} {counts[cls.__qualname__]}"] = cls
+        name = name_of(cls)
+        counts[name] += 1
+        named[f"{name} {counts[name]}"] = cls
     return named
 
 
@@ -557,7 +574,7 @@ def field_names_of(cls: type) -> list[str]:
     return list(getattr(cls, "__dataclass_fields__", ()))
 
 
-def class_names() -> list[str]:
+def class_names(name_of: Callable[[type], str] = _full_name) -> list[str]:
     """Return the names by which a later run finds the registered classes, which it may reach in another order.
 
     A name includes the fields, because rows store them by position.
@@ -565,7 +582,7 @@ def class_names() -> list[str]:
     counts = Counter[str]()
     names = {}
     for cls in sorted(_registered_classes, key=lambda cls: str(cls.__module__)):
-        name = f"{cls.__qualname__}({', '.join(field_names_of(cls))})"
+        name = f"{name_of(cls)}({', '.join(field_names_of(cls))})"
         names[id(cls)] = name + "'" * counts[name]
         counts[name] += 1
     return [names[id(cls)] for cls in _registered_classes]

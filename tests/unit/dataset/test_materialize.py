@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from typing import Any
 
@@ -162,3 +162,29 @@ def test_named_output_has_the_kept_records(tmp_path: Path) -> None:
     numbers = jr.from_items(["3", "x", "1"]).map(int, on_error="keep").sort()
     assert numbers.materialize(inline=True, output=tmp_path / "out").collect(inline=True) == [1, 3]
     assert [bad["record"] for bad in jr.open_output(tmp_path / "out", name="bad_records")] == ["x"]
+
+
+@pytest.mark.parametrize("method", ["materialize", "collect"])
+def test_repeated_job_tells_classes_of_one_name_apart(method, tmp_path):
+    units = {unit: make_dataclass("Length", ["n"], module=unit) for unit in ("feet", "metres")}
+
+    def stored(*order):
+        classes = {unit: units[unit] for unit in order}
+        lengths = jr.from_items(sorted(units)).map(lambda unit: classes[unit](1))
+        result = getattr(lengths, method)(output=tmp_path / "out", job_id="night", inline=True)
+        return result if method == "collect" else result.collect(inline=True)
+
+    assert stored("feet", "metres") == stored("metres", "feet") == [units["feet"](1), units["metres"](1)]
+
+
+@pytest.mark.parametrize("method", ["materialize", "collect"])
+def test_repeated_job_refuses_a_namesake_of_its_class(method, tmp_path):
+    def stored(unit):
+        length = make_dataclass("Length", ["n"], module=unit)
+        lengths = jr.from_items([0]).map(lambda n: length(n + 1))
+        result = getattr(lengths, method)(output=tmp_path / "out", job_id="night", inline=True)
+        return result if method == "collect" else result.collect(inline=True)
+
+    stored("feet")
+    with pytest.raises(jr.JobrunnerError, match="objects of the class feet:Length"):
+        stored("metres")
