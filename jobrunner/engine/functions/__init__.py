@@ -11,5 +11,5 @@ calls           the loop that calls a function for each record, batch or group
 slot_state      what outlives a task: `setup_slot()` and the event loop
 timing          the time spent in each user function
 rate_limit      the schedule of calls under `rate_limit`
-pickling        pickling of keys and values as rows
+pickling        pickling of keys and values as rows; `code_pickling` takes those that need cloudpickle
 """

@@ -39,6 +39,7 @@ from zoneinfo import ZoneInfo
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.columns.torch_tensors import tensor_reducers
+from jobrunner.engine.functions.code_pickling import CodeValuePickler
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.support.dates import Standard
 from jobrunner.support.errors import NonRetryableError
@@ -311,11 +312,13 @@ def _dispatch_table() -> dict[Any, Any]:
 class RowPickler:
     """A converter of values to rows. Its methods raise BadValue for a value that cannot be pickled.
 
-    Rows that are `transient` are never stored or compared, so they need not be pickled by value.
+    Rows that are `transient` are never stored or compared, so they need not be pickled by value. Only `with_code` can
+    they have classes and functions that are neither the job's nor importable.
     """
 
-    def __init__(self, *, transient: bool = False) -> None:
+    def __init__(self, *, transient: bool = False, with_code: bool = True) -> None:
         self._is_transient = transient
+        self._allows_code = with_code
         self._written: list[bytes] = []
         self._memo = _initial_memo()
         self._file = SimpleNamespace(write=self._written.append)
@@ -342,7 +345,7 @@ class RowPickler:
         except _PICKLING_ERRORS:
             written.clear()
             pickler.memo = self._memo
-            pickler.dump(_NestedPickle(value))
+            pickler.dump(_NestedPickle(value, with_code=self._allows_code))
         if len(written) == 1:
             return written.pop()[:-1]
         return self._take_written()[:-1]
@@ -474,18 +477,31 @@ class _TreePickler(pickle.Pickler):
 class _NestedPickle:
     """A pickle inside a row, for a value that needs the latest protocol, a memo, or a class that the prelude lacks."""
 
-    def __init__(self, value: object) -> None:
-        self._file = io.BytesIO()
+    def __init__(self, value: object, *, with_code: bool) -> None:
+        file = io.BytesIO()
         pickler_class = _GraphPickler if _is_by_value else _NumberingPickler
-        pickler = pickler_class(self._file, 5)
+        pickler = pickler_class(file, 5)
         pickler.dispatch_table = _dispatch_table()
         try:
             pickler.dump(value)
+            self._data = file.getvalue()
         except _PICKLING_ERRORS as error:
-            raise BadValue(f"{_describe_unpicklable(value)} cannot be pickled: {error}") from error
+            if not with_code:
+                raise BadValue(f"value {_describe_value(value)} cannot be pickled: {error}") from error
+            self._data = _dumps_with_code(value, _reduce_shared_class)
 
     def __reduce__(self) -> Reduction:
-        return pickle.loads, (self._file.getvalue(),)
+        return pickle.loads, (self._data,)
+
+
+def _dumps_with_code(value: object, reduce_first: Callable[[object], Any]) -> bytes:
+    """Return a complete pickle of a value that plain pickle has refused. Raises BadValue."""
+    file = io.BytesIO()
+    try:
+        CodeValuePickler(file, _dispatch_table(), reduce_first).dump(value)
+    except _PICKLING_ERRORS as error:
+        raise BadValue(f"{_describe_unpicklable(value)} cannot be pickled: {error}") from error
+    return file.getvalue()
 
 
 def _describe_unpicklable(value: object) -> str:
@@ -505,8 +521,7 @@ def _describe_unpicklable(value: object) -> str:
 
 
 def _can_pickle(value: object) -> bool:
-    pickler = _NumberingPickler(io.BytesIO(), 5)
-    pickler.dispatch_table = _dispatch_table()
+    pickler = CodeValuePickler(io.BytesIO(), _dispatch_table(), _reduce_shared_class)
     try:
         pickler.dump(value)
     except _PICKLING_ERRORS:
@@ -521,17 +536,20 @@ def _describe_value(value: object) -> str:
         return f"of type {type(value).__name__}"
 
 
+def _reduce_shared_class(value: object) -> Any:
+    if isinstance(value, type) and value in _shared_objects:
+        return _shared_object, (_shared_objects.index(value),)
+    return NotImplemented
+
+
 class _NumberingPickler(pickle.Pickler):
-    def reducer_override(self, value: object) -> Any:
-        if isinstance(value, type) and value in _shared_objects:
-            return _shared_object, (_shared_objects.index(value),)
-        return NotImplemented
+    reducer_override = staticmethod(_reduce_shared_class)
 
 
 class _GraphPickler(pickle._Pickler):
     """A pickler whose memo has only mutable objects. The C implementation has no hook for that."""
 
-    reducer_override = _NumberingPickler.reducer_override
+    reducer_override = staticmethod(_reduce_shared_class)
 
     def memoize(self, value: Any) -> None:
         if not _is_immutable(value.__class__):
@@ -612,8 +630,8 @@ class PortablePickler(pickle.Pickler):
         self._written.clear()
         try:
             self.dump(value)
-        except _PICKLING_ERRORS as error:
-            raise BadValue(f"value {_describe_value(value)} cannot be pickled: {error}") from error
+        except _PICKLING_ERRORS:
+            return _dumps_with_code(value, self.reducer_override)
         return b"".join(self._written)
 
 

@@ -110,7 +110,7 @@ def key_columns(keys: Sequence[object]) -> KeyColumns:
     encoded = encode_keys(keys)
     if are_decodable(keys, encoded):
         return KeyColumns(encoded)
-    pickler = RowPickler()
+    pickler = RowPickler(with_code=False)  # A key's builtin value is far smaller than the definition of its class.
     try:
         originals = pickler.dump_immutable(keys)
     except BadValue:
