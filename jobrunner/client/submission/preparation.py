@@ -49,7 +49,7 @@ from jobrunner.support.spec.plan_values import OpaqueSplit, PlannedInput
 from jobrunner.support.system.clock import wall_ms
 
 if TYPE_CHECKING:
-    from jobrunner.engine.resume.submitter.resumption import FindStores, Resumption
+    from jobrunner.engine.resume.submitter.resumption import FindStores
     from jobrunner.support.spec.plan_values import OutputTarget
 
 logger = logging.getLogger(__name__)
@@ -113,7 +113,18 @@ def prepare(
         snapshot = snapshot or snapshot_of(request.graph)
         refuse_misspelled_params(request.params, snapshot.functions)
         given = _given_values(request, division, output_url=target.url)
-        code = _pack_code(request, settings, snapshot, spools, resumption, given=given, in_place=in_place)
+        bytes_max = settings.limits.job_bytes_max
+        bundle = pack_job(
+            request.graph,
+            spools,
+            snapshot=snapshot,
+            given=given,
+            in_place=in_place,
+            is_inline=is_inline,
+            bytes_max=bytes_max,
+        )
+        resumption.read_code(request.graph, snapshot, bundle)
+        code = ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds(), snapshot=snapshot)
         # The next run must draw other numbers. Inline tasks start from the present state, so they do this themselves.
         if not is_inline:
             advance_generators(snapshot.values())
@@ -160,22 +171,6 @@ def _given_values(request: JobRequest, division: InputDivision, *, output_url: s
     """Return the paths, parameters and items that tasks get."""
     splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
     return [output_url, *(file.url for file in division.files), *request.params.values(), *splits]
-
-
-def _pack_code(
-    request: JobRequest,
-    settings: Settings,
-    snapshot: Reach,
-    spools: BlobSpools,
-    resumption: "Resumption",
-    *,
-    given: Sequence[object],
-    in_place: bool,
-) -> ShippedCode:
-    bytes_max = settings.limits.job_bytes_max
-    bundle = pack_job(request.graph, spools, snapshot=snapshot, given=given, in_place=in_place, bytes_max=bytes_max)
-    resumption.read_code(request.graph, snapshot, bundle)
-    return ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds(), snapshot=snapshot)
 
 
 @contextmanager

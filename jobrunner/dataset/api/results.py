@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input, Job, job_from_graph
 from jobrunner.client.launch.request import LocalQuery
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
@@ -499,6 +500,12 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None, rules: TaskRu
         elif stage.sources and not notes and (files := local_files(stage.sources[0], stage.sources[0].incremental)):
             size = sum(max(0, file.bytes) for file in files)
             yield f"    reads {size} bytes in {counted(len(files), 'file')}"
+
+    from jobrunner.engine.shipping.packing.pickling import how_code_ships  # Lazy, because workers never need it.
+
+    with planning_lock():
+        sentences = list(how_code_ships(compiled.graph))
+    yield from (f"code: {sentence}" for sentence in sentences)
 
 
 def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:

@@ -118,10 +118,10 @@ def _main_program_names(source: str) -> set[str]:
     if any(isinstance(node, ast.ImportFrom) and node.names[0].name == "*" for node in statements):
         return set()
 
-    variables = (node for guard in guards for node in ast.walk(guard) if isinstance(node, ast.Name))
+    guarded = (statement for guard in guards for statement in (guard.test, *guard.body))
+    variables = (node for statement in guarded for node in ast.walk(statement) if isinstance(node, ast.Name))
     names = {node.id for node in variables if isinstance(node.ctx, ast.Store)}
-    otherwise = [statement for guard in guards for statement in guard.orelse]
-    imported = compile(ast.Module([*statements, *otherwise], []), "<module>", "exec", dont_inherit=True)
+    imported = compile(ast.Module(statements, []), "<module>", "exec", dont_inherit=True)
     return names - {*imported.co_names, *assigned_globals(imported)}
 
 

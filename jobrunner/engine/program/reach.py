@@ -84,7 +84,7 @@ class Reach(msgspec.Struct, frozen=True, eq=False):
     modules: Mapping[str, SavedModule]
     used: Set[str]  # Those of them that the roots reach, which may exclude `defining_module`.
     task_modules: Sequence[str]  # The job's modules that only tasks import.
-    installed_modules: Set[str]  # Reached directly, or through a function or class.
+    installed_modules: Set[str]  # Imported by the code, or reached directly or through a function or class.
     submodules: Sequence[str]  # Those that may be read as attributes, such as `xml.dom` after `import xml.dom`.
 
     functions: Sequence[FunctionType]  # Those of the job's own modules.
@@ -127,16 +127,22 @@ class Reach(msgspec.Struct, frozen=True, eq=False):
         return values
 
 
-def reach_of(roots: Any, defining_module: str, files: ProgramFiles, *, skips_data: bool = False) -> Reach:
-    """Walk from `roots`. With `skips_data`, the walk passes large collections by, and its fingerprints are useless."""
-    walk = (_CodeWalk if skips_data else Walk)(roots, defining_module, files)
+def reach_of(
+    roots: Any, defining_module: str, files: ProgramFiles, *, with_script: bool = False, skips_data: bool = False
+) -> Reach:
+    """Walk from `roots`.
+
+    With `with_script`, the script is one of the job's modules even if nothing leads to it.
+    With `skips_data`, the walk passes large collections by, and its fingerprints are useless.
+    """
+    walk = (_CodeWalk if skips_data else Walk)(roots, defining_module, files, with_script=with_script)
     return walk.reach()
 
 
 class Walk(Fingerprinter):
     """A walk in progress. Hashing a value shows its parts to `visit`, which adds further values to read."""
 
-    def __init__(self, roots: Any, defining_module: str, files: ProgramFiles) -> None:
+    def __init__(self, roots: Any, defining_module: str, files: ProgramFiles, *, with_script: bool = False) -> None:
         self._job_modules = _JobModules(files)
         super().__init__(self._job_modules.__getitem__)
         self._defining_module = defining_module
@@ -168,9 +174,11 @@ class Walk(Fingerprinter):
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self.lookups: list[Iterable[object]] = []
 
+        if with_script:
+            self._add_module("__main__")
         if self.is_job_module(defining_module):
             self._add_module(defining_module)
-            self.used.clear()
+        self.used.clear()
         # This calls `visit` for the objects that it encounters.
         self.fingerprint(roots)
         self._read_all()

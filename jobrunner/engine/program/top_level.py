@@ -21,15 +21,18 @@ _MAIN_TESTS = ("__name__ == '__main__'", "'__main__' == __name__")
 class TopLevel(NamedTuple):
     """The statements of a module, divided by who runs them."""
 
-    imported: list[ast.stmt]  # A worker's import runs these.
+    imported: list[ast.stmt]  # A worker's import runs these, which include the `else` of a guard.
     guards: list[ast.If]  # Only the submitter runs their bodies.
 
 
 def top_level_of(source: str | bytes) -> TopLevel:
     top_level = TopLevel([], [])
-    for statement in syntax_tree(source).body:
-        if isinstance(statement, ast.If) and ast.unparse(statement.test) in _MAIN_TESTS:
+    pending = syntax_tree(source).body[::-1]
+    while pending:
+        statement = pending.pop()
+        if isinstance(statement, ast.If) and _is_main_guard(statement.test):
             top_level.guards.append(statement)
+            pending += reversed(statement.orelse)
         else:
             top_level.imported.append(statement)
     return top_level

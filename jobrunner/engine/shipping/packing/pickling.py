@@ -25,6 +25,7 @@ from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.program.checks.compared_paths import compares_paths_in
+from jobrunner.engine.program.checks.configuration import configures_libraries, refuse_lost_configuration
 from jobrunner.engine.program.checks.table_writes import refuse_table_writes
 from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.program.reach import Reach, reach_of
@@ -56,12 +57,14 @@ def pack_job(
     snapshot: Reach | None = None,
     given: Sequence[object] = (),
     in_place: bool = False,
+    is_inline: bool = False,
     bytes_max: int = 1 << 30,
 ) -> bytes:
     """Serialize the job's functions and everything they ship with. Large files become blobs in `spools`.
 
     `given` has what tasks get besides code: the job's URLs and parameters, and its input other than files.
     With `in_place`, tasks use the original files of packages, so only the code ships.
+    With `is_inline`, they run in this process, which has the program's configuration and arguments.
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
     snapshot = snapshot or snapshot_of(job)
@@ -77,6 +80,8 @@ def pack_job(
     modules = dependencies.local
     # A module that writes a table at its top level would write it again whenever a worker imports it.
     refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported, local_files)
+    if not is_inline:
+        refuse_lost_configuration(snapshot, list(job.user_functions()), local_files)
 
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules)
@@ -167,7 +172,21 @@ def _sizes_by_name(bundle: Bundle) -> dict[str, int]:
 
 
 def snapshot_of(job: JobGraph) -> Reach:
-    return reach_of(shipped_functions(job), job.module, local_files)
+    # A script's settings must apply even if another module defines the job and all of its functions.
+    with_script = job.module != "__main__" and configures_libraries("__main__", local_files)
+    return reach_of(shipped_functions(job), job.module, local_files, with_script=with_script)
+
+
+def how_code_ships(job: JobGraph) -> Iterator[str]:
+    """Yield a sentence for the script, and for any other module that workers do not import, if the job uses it."""
+    reach = reach_of(list(job.user_functions()), job.module, local_files, skips_data=True)
+    for module in map(reach.modules.__getitem__, sorted(reach.used)):
+        if module.file is None:
+            yield "the code is sent by value, because it has no file"
+        elif not module.is_importable:
+            yield f"{os.path.basename(module.file)} is sent by value, because the job starts outside a main guard"
+        elif module.name == "__main__":
+            yield f"{os.path.basename(module.file)} is imported by workers, because it has a main guard"
 
 
 def may_have_user_code(job: JobGraph) -> bool:
