@@ -23,8 +23,11 @@ from jobrunner.support.ids import Hash
 
 CHUNK_BYTES = 1 << 20
 
-# The name of the blob with the values of `env=`.
+# The names of the blobs with the values of `env=`, and with the program's arguments. These may be secrets, so neither
+# outlives its job, not even for `replay`.
 ENV_BLOB = "<env>"
+ARGUMENTS_BLOB = "<arguments>"
+SECRET_BLOBS = (ENV_BLOB, ARGUMENTS_BLOB)
 
 
 def is_blob_name(url: str) -> bool:

@@ -18,7 +18,7 @@ from operator import sub
 import msgspec
 
 from jobrunner.data.formats.registry import describe_format
-from jobrunner.data.storage.blobs import ENV_BLOB
+from jobrunner.data.storage.blobs import SECRET_BLOBS
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import BAD_RECORDS, INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
@@ -298,8 +298,8 @@ class JobPlan(CommitPlan, frozen=True, omit_defaults=True):
 
     @property
     def replay_blobs(self) -> list[Hash]:
-        """The large blobs that `replay` needs next to the plan. The secrets of `env=` do not outlive the job."""
-        blobs = [blob for name, blob in self.large_blobs.items() if name != ENV_BLOB]
+        """The large blobs that `replay` needs next to the plan. Secrets do not outlive the job."""
+        blobs = [blob for name, blob in self.large_blobs.items() if name not in SECRET_BLOBS]
         if self.listing is not None:
             blobs.append(self.listing.whole)
         return blobs

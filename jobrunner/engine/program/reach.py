@@ -40,6 +40,11 @@ _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "module
 # IPython keeps the results of cells in these variables. They are not the names by which users know their objects.
 _CELL_RESULT = re.compile(r"_{1,3}|_\d+")
 
+# Code that uses one of these names may read the command line. argparse and optparse do so for their callers.
+_READS_ARGUMENTS = frozenset(
+    {"argv", "parse_args", "parse_known_args", "parse_intermixed_args", "parse_known_intermixed_args"}
+)
+
 # A larger collection holds data, which a search for code would take long to pass.
 _CODE_ITEMS_MAX = 1_000
 
@@ -92,6 +97,7 @@ class Reach(msgspec.Struct, frozen=True, eq=False):
     names: Set[str]  # The globals and attributes that any of them uses.
     assigned: Set[str]  # The globals that they assign.
     uses_hash: bool  # They use `hash`, other than to define the hash of an object.
+    reads_arguments: bool  # They may read `sys.argv`.
 
     classes: Sequence[type]  # The job's own, with bases first. Their positions are their numbers.
     shapes: Sequence[bytes]  # For each class, a hash of its name, bases and fields.
@@ -162,6 +168,7 @@ class Walk(Fingerprinter):
         self.names: dict[str, None] = {}
         self._assigned: set[str] = set()
         self._has_hash = False  # `hash` is passed as a value, for example as a dataset's key function.
+        self._has_argv = False  # A variable holds `sys.argv` itself.
         self._annotations: list[object] = []  # Pickled with their functions, but not compared.
 
         self.classes: list[type] = []
@@ -204,6 +211,7 @@ class Walk(Fingerprinter):
             names=self.names.keys(),
             assigned=self._assigned,
             uses_hash=self._has_hash or calls_hash,
+            reads_arguments=self._reads_arguments(),
             classes=self.classes,
             shapes=self._shapes,
             class_places=list(map(self._class_place, self.classes)),
@@ -211,6 +219,9 @@ class Walk(Fingerprinter):
             generators=list(self.generators.values()),
             lookups=self.lookups,
         )
+
+    def _reads_arguments(self) -> bool:
+        return self._has_argv or not _READS_ARGUMENTS.isdisjoint(self.names)
 
     def _class_place(self, cls: type) -> Place | None:
         if cls.__module__ in self.modules and look_up(sys.modules[cls.__module__], cls.__qualname__) is cls:
@@ -228,6 +239,7 @@ class Walk(Fingerprinter):
     def visit(self, value: Any) -> None:
         cls = type(value)
         self._has_hash |= value is hash
+        self._has_argv |= value is sys.argv
         if self._current_value and issubclass(cls, type | ModuleType | FunctionType):
             self._current_value.code.append(value)
         if cls in (dict, set, frozenset):
@@ -330,6 +342,9 @@ class Walk(Fingerprinter):
 
     def _read_value(self, reached: ReachedValue) -> None:
         reached.fingerprint = self.fingerprint(reached.value)
+        # After `from sys import argv`. Fingerprints are stored, and the arguments must not be.
+        if reached.value is sys.argv:
+            reached.fingerprint = b"sys.argv"
         reached.has_job_instance = self.has_job_instance
         reached.size = self.size
         reached.handle = self.handle

@@ -53,6 +53,7 @@ class StageReach(msgspec.Struct, frozen=True):
     task_modules: Mapping[str, bytes]  # The code of the modules that only tasks import.
     packages: Set[str]  # The top-level names of the modules that do not ship with the job.
     names: Set[str]  # The globals and attributes that the code uses.
+    reads_arguments: bool  # It may read `sys.argv`.
     texts: frozenset[str]  # The strings other than docstrings.
 
     @property
@@ -402,6 +403,7 @@ class _StageWalk(Walk):
             task_modules=task_modules,
             packages=self._packages,
             names=self.names.keys(),
+            reads_arguments=self._reads_arguments(),
             texts=frozenset(self._texts - docstrings),
         )
 

@@ -33,6 +33,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_parts import FinishedPart, PartCopier, ReuseError
 from jobrunner.engine.runtime.outputs import OutputObserver
 from jobrunner.engine.runtime.user_code import original_error
+from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shuffle.files.blocks import adopt_block
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
@@ -241,7 +242,7 @@ class _RecordedAttempt(OutputObserver):
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
             versions = {opened_files.observer.version_of(copy) for copy in ray_packages.current_copies(path)}
             if (versions or {""}) != {version}:
-                if path.startswith(opened_files.VARIABLE_PREFIX):
+                if path.startswith((opened_files.VARIABLE_PREFIX, COMMAND_LINE)):
                     raise ReuseError(f"{path} changed")
                 if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
                     raise ReuseError("a file that the code opens changed")

@@ -36,6 +36,7 @@ from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.engine.runtime.unawaited import detecting_unawaited_coroutines
 from jobrunner.engine.shipping import variables
+from jobrunner.engine.shipping.arguments import stored_command_line
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
@@ -183,7 +184,10 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     side_files_directory = ""
     if bundle.files:
         side_files_directory = os.getcwd()
+    sys.argv[:] = command_line = stored_command_line(bundle, plan.large_blobs)
     functions = _import_functions(bundle, worker_directory, env)
+    # The import may have repeated a change that the program has already made.
+    sys.argv[:] = command_line
     # A module may have changed directory, but tasks expect their side files here.
     if side_files_directory:
         os.chdir(side_files_directory)

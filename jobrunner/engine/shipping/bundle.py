@@ -100,6 +100,8 @@ class Bundle(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     versions: dict[str, str] = {}  # The versions of the distributions that the job imports but does not pin.
     check_versions: bool = True
     release: str = "0.1.0"  # The submitter's version of jobrunner. That release did not record it.
+    program: bytes = b"-c"  # The submitter's `sys.argv[0]`.
+    reads_arguments: bool = False  # The functions read the rest of it.
 
     def load(self) -> JobFunctions:
         """Unpickle the functions. This imports user code and propagates any exception from it.

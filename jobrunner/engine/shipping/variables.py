@@ -9,6 +9,7 @@ import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from typing import Any
 
 import msgspec
 
@@ -52,21 +53,31 @@ def resolve_env(env: Sequence[str] | Variables) -> Variables:
 
 def store_env(variables: Variables, spools: BlobSpools) -> None:
     encoded = {os.fsencode(name): None if value is None else os.fsencode(value) for name, value in variables.items()}
-    spool = spools.create(ENV_BLOB)
-    # The plan has the blob's hash, from which a short value could be guessed without the salt.
-    spool.append([msgspec.msgpack.encode((secrets.token_bytes(), encoded))])
-    spool.finish()
+    store_secret(ENV_BLOB, encoded, spools)
 
 
 def stored_env(large_blobs: Mapping[str, Hash], directory: str = "") -> Variables:
     """Return a job's variables, from `directory` or else from the catalog. A replay has none."""
-    if ENV_BLOB not in large_blobs:
-        return {}
-    blob = large_blobs[ENV_BLOB]
+    encoded = stored_secret(ENV_BLOB, large_blobs, directory) or {}
+    return {os.fsdecode(name): None if value is None else os.fsdecode(value) for name, value in encoded.items()}
+
+
+def store_secret(name: str, value: object, spools: BlobSpools) -> None:
+    spool = spools.create(name)
+    # The plan has the blob's hash, from which a short value could be guessed without the salt.
+    spool.append([msgspec.msgpack.encode((secrets.token_bytes(), value))])
+    spool.finish()
+
+
+def stored_secret(name: str, large_blobs: Mapping[str, Hash], directory: str = "") -> Any:
+    """Return what `store_secret` has stored, or None if the job has no such blob, or has lost it."""
+    if name not in large_blobs:
+        return None
+    blob = large_blobs[name]
     with suppress(FileNotFoundError), open(f"{directory}/{blob}", "rb") if directory else catalog.open(blob) as file:
-        _, encoded = msgspec.msgpack.decode(file.read())
-        return {os.fsdecode(name): None if value is None else os.fsdecode(value) for name, value in encoded.items()}
-    return {}
+        _, value = msgspec.msgpack.decode(file.read())
+        return value
+    return None
 
 
 def set_variables(variables: Variables) -> None:

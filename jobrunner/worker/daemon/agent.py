@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.data.storage.blobs import ENV_BLOB
+from jobrunner.data.storage.blobs import ARGUMENTS_BLOB, ENV_BLOB, SECRET_BLOBS
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume.records import stored_name
@@ -572,8 +572,11 @@ class Agent:
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job = start.attempt.job
         code = await self._artifacts.blob(plan.code, size=plan.code_bytes)
-        for blob in plan.large_blobs.values():
-            await self._artifacts.large_blob(job, blob)
+        for name, blob in plan.large_blobs.items():
+            # A job that was restored from a backup lacks its arguments. Its import fails if it needs them.
+            tolerated = (RequestRefused,) if name == ARGUMENTS_BLOB else ()
+            with contextlib.suppress(*tolerated):
+                await self._artifacts.large_blob(job, blob)
 
         if not self._pool.has_imported(job):
             for idle_job in self._idle_jobs()[:-_IDLE_JOBS_MAX]:
@@ -756,7 +759,9 @@ class Agent:
             return
         plan_file = blob_file(self._directory, start.plan)
         code_file = blob_file(self._directory, plan.code)
-        large_blobs = [blob_file(self._directory, blob) for name, blob in plan.large_blobs.items() if name != ENV_BLOB]
+        large_blobs = [
+            blob_file(self._directory, blob) for name, blob in plan.large_blobs.items() if name not in SECRET_BLOBS
+        ]
         if plan.listing is not None and plan.job not in self._jobs_with_replay_blobs:
             self._spawn(self._download_for_replay(BlobId(plan.job, plan.listing.whole)))
         if large_blobs or plan.listing is not None:

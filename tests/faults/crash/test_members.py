@@ -203,9 +203,10 @@ def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path, proto
 
 
 def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(
-    tmp_path: Path, protocol: dict[str, object]
+    tmp_path: Path, protocol: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The running job continues, and previous lock holders are fenced off."""
+    """The running job continues without its program's arguments, and previous lock holders are fenced off."""
+    monkeypatch.setattr(sys, "argv", ["program.py", "--argument"])
     text = make_text(tmp_path / "in", files=4, lines=40)
     gate, file = tmp_path / "gate", tmp_path / "state.backup"
     with cluster_of(tmp_path, SETTINGS | protocol) as cluster:

@@ -273,7 +273,7 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
     ("statement", "error", "where"),
     [
         ("RATE = os.environ['RATE']", "KeyError: 'RATE'", "script.py, line 7"),
-        ("RATE = sys.argv[1:] or sys.exit(2)", "SystemExit", "script.py, line 7"),
+        ("RATE = __name__ == '__main__' or sys.exit(2)", "SystemExit", "script.py, line 7"),
         ("from helper import RATE", "KeyError: 'RATE'", "helper.py, line 2"),
     ],
 )

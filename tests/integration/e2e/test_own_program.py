@@ -1,6 +1,7 @@
 """A task has the configuration and the command line of the user's own program."""
 
 import os
+import re
 import subprocess
 import sys
 from textwrap import dedent
@@ -8,6 +9,7 @@ from textwrap import dedent
 import pytest
 
 from jobrunner.testing import LocalCluster
+from tests.integration.e2e.test_env import SECRET, with_inflated
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
 SUNDAY = "calendar.setfirstweekday(calendar.SUNDAY)"
@@ -101,3 +103,81 @@ def resumed_script(seen, otherwise="pass"):
 def test_resume_notices_an_edit_in_the_else_of_a_guard(resume):
     scripts = [resumed_script("calendar.firstweekday()", f"calendar.setfirstweekday({day})") for day in (1, 2)]
     assert resume([scripts[0]], [scripts[1]]) == "[2, 2]"
+
+
+# --- arguments --------------------------------------------------------------------------------------------------------
+
+OPTIONS = """
+    import argparse, functools
+
+    @functools.cache
+    def options():
+        parser = argparse.ArgumentParser()
+        parser.add_argument("--rate", required=True)
+        return parser.parse_args()
+"""
+
+
+@pytest.mark.parametrize("guard", ["__name__ == '__main__'", "True"])
+@pytest.mark.parametrize("arguments", [[], ["--dry-run", "", "caf\udce9"]])
+def test_tasks_see_the_command_line(python, guard, arguments):
+    job = "jr.from_items([0]).map(lambda _: ascii([sys.argv, words])).collect(cluster=CLUSTER)"
+    done = python(f"from sys import argv as words\nif {guard}: print(*{job})", *arguments)
+    assert printed(done) == ascii([["script.py", *arguments]] * 2)
+
+
+def test_import_and_functions_can_parse_arguments(python):
+    script = f"""{OPTIONS}
+    RATE = options().rate
+    if __name__ == "__main__":
+        print(jr.from_items([0]).map(lambda _: RATE + options().rate).collect(cluster=CLUSTER))
+    """
+    assert printed(python(script, "--rate", "7")) == "['77']"
+
+
+@pytest.mark.parametrize("seen", ["sys.argv[2]", "parser.parse_args().rate"])
+def test_resume_compares_the_arguments_for_a_function_that_reads_them(resume, seen):
+    parser = "        import argparse; parser = argparse.ArgumentParser(); parser.add_argument('--rate')"
+    script = parser + resumed_script(seen)
+    assert resume([script, "--rate", "1"], [script, "--rate", "2"]) == "['2', '2']"
+
+
+@pytest.mark.parametrize(("reads", "second"), [("None", "--resume"), ("sys.argv", "--first")])
+def test_resume_otherwise_reuses_the_finished_task(resume, tmp_path, reads, second):
+    log = f"open({str(tmp_path / 'calls')!r}, 'a', buffering=1)"
+    script = resumed_script(f"print(line, bool({reads}), file={log})")
+    resume([script, "--first"], [script, second])
+    assert (tmp_path / "calls").read_text().count("111") == 1
+
+
+def test_arguments_are_in_no_log_backup_or_job_id(python, cluster, tmp_path):
+    script = f"""
+        import subprocess
+        from sys import argv
+
+        def back_up(path):
+            subprocess.run([sys.executable, "-m", "jobrunner", "masters", "backup", path, "--dir", CLUSTER], check=True)
+            return {{"letters": len(argv[1])}}
+
+        if __name__ == "__main__":
+            rows = jr.from_items([{str(tmp_path / "backup")!r}]).map(back_up)
+            rows.write_json("out", cluster=CLUSTER, job_id="once")
+            print(list(jr.open_output("out")))
+    """
+    assert printed(python(script, SECRET)) == str([{"letters": len(SECRET)}])
+    for file in [tmp_path / "backup", *cluster.directory.glob("jobs/**/*"), *cluster.directory.glob("master-*/**/*")]:
+        if file.is_file() and "blobs" not in file.parts:
+            assert not any(SECRET.encode() in data for data in with_inflated(file.read_bytes())), file
+
+    repeated = python(script, "another")
+    assert repeated.returncode == 0
+    assert "code" not in repeated.stderr
+
+
+def test_replay_refuses_a_function_that_needs_the_arguments(python, cluster):
+    failed = python("jr.from_items([0]).map(lambda _: int(sys.argv[1])).collect(cluster=CLUSTER)", "x")
+    attempt = re.search(r"jobrunner replay (\S+)", failed.stderr)[1]
+    command = [sys.executable, "-m", "jobrunner", "replay", attempt, "--dir", cluster.directory]
+    replayed = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert replayed.returncode != 0
+    assert "read sys.argv, which neither a backup nor a finished job keeps" in replayed.stderr

@@ -19,6 +19,7 @@ from jobrunner.engine.program.stage_reach import TEXT_CHARS_MAX, Program, StageR
 from jobrunner.engine.resume.records import digest
 from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_digest, package_digest
 from jobrunner.engine.resume.submitter.named_files import may_read_unaudited, named_files
+from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.bundle import Bundle
 from jobrunner.engine.shipping.loading.process_settings import read_settings
 from jobrunner.engine.shipping.packing.local_modules import local_files
@@ -64,6 +65,9 @@ class JobFingerprinter:
         settings = read_settings()
         for name in (decimal.__name__, *sorted(settings.keys() & {"locale", "numpy"} & reach.packages)):
             parts[f"a setting of {name}"] = digest(settings[name])
+        # The plan must not have even a hash of the arguments, so tasks compare them, like a file.
+        if reach.reads_arguments:
+            parts[COMMAND_LINE] = "is read"
 
         reuse_blockers = [f"{name} cannot be compared with its earlier value" for name in reach.incomparable]
         if reach.imports_by_computed_name:
@@ -93,7 +97,8 @@ class JobFingerprinter:
         """Return the data files whose paths occur in the functions' strings, or in the parameters that they read."""
         module_directories = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
         values = (str(value)[:TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
-        return named_files({*code.texts, *values}, module_directories, own)
+        files = named_files({*code.texts, *values}, module_directories, own)
+        return (*files, COMMAND_LINE) if COMMAND_LINE in code.parts else files
 
     def may_be_seeded(self) -> bool:
         """Return False if the program has certainly not seeded a global random number generator."""

@@ -35,6 +35,7 @@ from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.program.modules import JOBRUNNER_DIRECTORY, is_installed
 from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.resume.task.named_directories import NamedDirectory
+from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.system import portability
@@ -212,7 +213,9 @@ class ReadObserver:
         self._last_input = set()
         directories = []
         for path in map(package_copy.path_of, named):
-            if os.path.isfile(path):
+            if path == COMMAND_LINE:
+                self._task_reads.add((path, self.version_of(path)))
+            elif os.path.isfile(path):
                 self._note_read(path)
             elif os.path.isdir(path) and not self._is_exempt(os.path.realpath(path) + os.sep):
                 directories.append(NamedDirectory(path, file_version))
@@ -238,7 +241,9 @@ class ReadObserver:
         return ReadSet(tuple(sorted(files)))
 
     def version_of(self, path: str) -> str:
-        """Return the current version of an entry of a ReadSet: a file or a variable."""
+        """Return the current version of an entry of a ReadSet: a file, a variable or the command line."""
+        if path == COMMAND_LINE:
+            return _hash(ascii(sys.argv[1:]).encode())
         if not path.startswith(VARIABLE_PREFIX):
             return file_version(path)
         value = self._variables.get(path.removeprefix(VARIABLE_PREFIX))

@@ -4,7 +4,7 @@ Tracebacks and pdb show the submitter's file names and the submitted source, eve
 `__file__` is also the submitter's, unless the job has a copy of the module's package.
 
 The top level runs unchanged, and `restore.py` then supplies the submitter's values. A statement that raises, for
-example because it needs the submitter's files or command line, fails the job with the advice to use the main guard.
+example because it needs the submitter's files, fails the job with the advice to use the main guard.
 """
 
 import contextlib
@@ -48,15 +48,12 @@ _created_paths: set[str] = set()  # Paths created by the import, which it may th
 
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
-    """Forbid starting jobs and clusters, and hide the worker's command line from imported modules."""
+    """Forbid starting jobs and clusters."""
     os.environ[_IMPORTING] = "1"
-    arguments = sys.argv
-    sys.argv = sys.argv[:1]
     try:
         yield
     finally:
         os.environ.pop(_IMPORTING, None)
-        sys.argv = arguments
 
 
 def is_worker_importing() -> bool:

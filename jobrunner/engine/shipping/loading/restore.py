@@ -214,6 +214,8 @@ class _Restorer(Fingerprinter):
             return self._class(key)
         if kind == "value":
             return self._values[key]
+        if kind == "argv":
+            return sys.argv
         submitter_path = os.fsdecode(key)
         # A path inside a shipped package maps to this worker's copy.
         path = package_copy.path_of(submitter_path)

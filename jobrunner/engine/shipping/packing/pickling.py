@@ -30,6 +30,7 @@ from jobrunner.engine.program.checks.table_writes import refuse_table_writes
 from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.program.reach import Reach, reach_of
 from jobrunner.engine.program.sources import ModuleSource
+from jobrunner.engine.shipping.arguments import program_name, store_arguments
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, StoredPickle, pack_code, pickle_code
 from jobrunner.engine.shipping.distributions import versions_of
 from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
@@ -82,6 +83,7 @@ def pack_job(
     refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported, local_files)
     if not is_inline:
         refuse_lost_configuration(snapshot, list(job.user_functions()), local_files)
+        store_arguments(spools)
 
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules)
@@ -116,6 +118,8 @@ def pack_job(
         check_versions=job.check_versions,
         reuse_processes=job.keeps_processes,
         release=jobrunner.__version__,
+        program=program_name(),
+        reads_arguments=snapshot.reads_arguments,
     )
     return _pack_with_values(job, bundle, Snapshot(snapshot, redirected), spools, bytes_max=bytes_max)
 

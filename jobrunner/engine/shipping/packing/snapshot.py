@@ -228,6 +228,9 @@ class _SnapshotPickler(CodePickler):
             return cls.__name__, os.fsencode(value)
         if cls in ATOMS and not is_large_atom(value):
             return None
+        if value is sys.argv:
+            # The arguments may be secrets, and travel on their own.
+            return "argv", ""
         if id(value) in self._hasher.class_numbers:
             return "class", self._hasher.class_numbers[id(value)]
         if cls is ModuleType and value.__name__ in self._modules and sys.modules[value.__name__] is value:
