@@ -61,7 +61,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     running: bool  # False until it gets a slot. Stays True after it ends, until its report is acknowledged.
     waits: bool = False  # It waits for map output, or is queued while another local attempt of its stage does.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
-    delay: str = ""  # The wait reason, if remote storage or a package installation is delaying the attempt.
+    delay: str = ""  # The wait reason, if a store, a thread or a package installation is delaying the attempt.
     is_receiving: bool = False  # It waits for the network to deliver its input.
     # The remaining fields are set only if `Start.reports_pace`.
     is_stalled: bool = False  # It has made no progress for most of its run time.

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from jobrunner.engine.functions.background import LOOP_THREAD
 from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX
 
 Result = TypeVar("Result")
@@ -19,12 +20,15 @@ class LoopThread:
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         # The default size of the pool would cap the concurrency of a function that uses asyncio.to_thread().
-        self._loop.set_default_executor(ThreadPoolExecutor(CONCURRENCY_MAX + 1))
+        self._loop.set_default_executor(ThreadPoolExecutor(CONCURRENCY_MAX + 1, LOOP_THREAD))
         self._is_closed = False
-        self._thread = threading.Thread(target=self._serve, name="jobrunner-async", daemon=True)
+        self._thread = threading.Thread(target=self._serve, name=LOOP_THREAD, daemon=True)
         self._thread.start()
 
     def _serve(self) -> None:
+        # New threads inherit this flag, so those of the user's functions would be daemons, for which nobody waits.
+        # Python has already decided not to wait for this one.
+        vars(self._thread)["_daemonic"] = False
         while not self._is_closed:
             # If a coroutine raises these, its caller gets them too.
             with suppress(KeyboardInterrupt, SystemExit):

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 import msgspec
 
+from jobrunner.engine.functions.background import work_ignored
 from jobrunner.engine.functions.context import OutsideTask, running, task
 from jobrunner.engine.functions.random_numbers import preserve_random_state
 from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, RateLimiter, Reservation
@@ -81,8 +82,9 @@ class JobSlotState:
         before = _attributes(instance)
         digests = {name: _digest(value) for name, value in before.items()}
 
-        # A task must draw the same numbers even if it is the first in its slot.
-        with preserve_random_state():
+        # A task must draw the same numbers even if it is the first in its slot. Work that starts here may
+        # go on until `close_slot()`.
+        with preserve_random_state(), work_ignored():
             call(getattr(instance, "setup_slot", lambda: None))
         changed = {
             name: value

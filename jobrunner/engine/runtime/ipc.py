@@ -7,7 +7,7 @@ of their frame, so frames and descriptors arrive in the same order.
     agent ──► slot:         CallsGranted, InputLocated, InputMoved
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, ChildForked, ChildExited
-    agent ◄── slot:         ProgressMade, StoreDelayed, InputArriving, InputStalled, InputWanted, CallsWanted,
+    agent ◄── slot:         ProgressMade, AttemptDelayed, InputArriving, InputStalled, InputWanted, CallsWanted,
                             AttemptFinished
 
 Both ends always run the same version, because they are forked from the same process.
@@ -212,8 +212,8 @@ class InputArriving(IpcMessage, frozen=True):
     seconds: float
 
 
-class StoreDelayed(IpcMessage, frozen=True):
-    """The attempt is waiting for a store. The message is repeated if it is still waiting after `seconds`."""
+class AttemptDelayed(IpcMessage, frozen=True):
+    """The attempt is waiting for a store or a thread. The message is repeated if it still does after `seconds`."""
 
     token: Token
     reason: str
@@ -264,7 +264,9 @@ class AttemptFinished(IpcMessage, frozen=True):
 ForkServerRequest = StartForkServer | ForkSlot | ImportPandas | ImportModules
 ToForkServer = AgentHello | ForkServerRequest | KillChild | WarnChild
 FromForkServer = InstallationBegun | ModulesImported | ImportFailed | ChildForked | ChildExited
-AttemptEvent = ProgressMade | StoreDelayed | InputArriving | InputStalled | InputWanted | CallsWanted | AttemptFinished
+AttemptEvent = (
+    ProgressMade | AttemptDelayed | InputArriving | InputStalled | InputWanted | CallsWanted | AttemptFinished
+)
 SlotResponse = CallsGranted | InputLocated | InputMoved
 
 encode = msgspec.msgpack.Encoder().encode

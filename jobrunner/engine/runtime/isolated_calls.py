@@ -34,6 +34,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.engine.functions import pickling, random_numbers
+from jobrunner.engine.functions.background import busy_threads
 from jobrunner.engine.functions.context import PROGRESS_S, SplitInfo, Task, UnknownSplit, named_output, running, task
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BadValue
@@ -92,7 +93,7 @@ class _BeginTask(msgspec.Struct, frozen=True):
 
 
 class _ChildRequest(msgspec.Struct, frozen=True):
-    method: _BeginTask | str  # "call", "flush", or one of _HOOKS.
+    method: _BeginTask | str  # "call", "busy_threads", "flush", or one of _HOOKS.
     arguments: bytes  # One pickled row for each call.
     split: SplitInfo | UnknownSplit | None
     temporary_directory: str = ""
@@ -209,6 +210,10 @@ class FunctionProcesses:
             self._level = IsolationLevel.ALL
         self._resize_pools = resize_pools
 
+    def busy_threads(self) -> list[str]:
+        """Name the threads that the attempt must still wait for in its children."""
+        return [name for proxy in self._proxies for name in proxy.busy_threads()]
+
     def flush(self) -> None:
         """Let the children of this attempt flush the job's files and logs."""
         for proxy in self._proxies:
@@ -275,6 +280,9 @@ class _FunctionProxy:
         hooks = {name: partial(self._call_hook, name) for name in _HOOKS if getattr(self._function, name)}
         return replace(self._function, call=self._call, is_isolated=True, **hooks)
 
+    def busy_threads(self) -> list[str]:
+        return self._call_hook("busy_threads") or []
+
     def flush(self) -> None:
         self._call_hook("flush")
 
@@ -305,9 +313,8 @@ class _FunctionProxy:
         try:
             response = self._exchange(_ChildRequest(method, b"", self._task.split), timeout_s=0)
         except _ProcessEndedError as ended:
-            message = (
-                f"the function {ended} while it was being {'closed' if method in ('close', 'flush') else 'set up'}"
-            )
+            step = "closed" if method in ("close", "busy_threads", "flush") else "set up"
+            message = f"the function {ended} while it was being {step}"
             raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
         response.is_record_error = False
         # The first setup has already reported its counters and rows.
@@ -567,6 +574,8 @@ class _FunctionServer:
             return self._response_for(replace(function, call=None, **hooks))
         if request.method == "call":
             return self._make_calls(_load_all(request.arguments), request.duration_s)
+        if request.method == "busy_threads":
+            return self._response_for(busy_threads(only_pools=self._code.reuse_processes))
         if request.method == "flush":
             flush_job_buffers()
             return self._response_for(None)

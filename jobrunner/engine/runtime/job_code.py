@@ -20,6 +20,7 @@ from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.filesystem import preload
 from jobrunner.data.storage.options import StorageOptions
+from jobrunner.engine.functions.background import watch_threads
 from jobrunner.engine.functions.pickling import set_pickling_by_value
 from jobrunner.engine.functions.random_numbers import seed_task
 from jobrunner.engine.functions.timing import function_times
@@ -75,20 +76,22 @@ class StageCode(msgspec.Struct, frozen=True):
         progress: Callable[[], None],
         tracker: OutputTracker | None,
         *,
+        after_calls: Callable[[], None] = lambda: None,
         flush: Callable[[], None] = flush_job_buffers,
     ) -> MapResult | OutputResult:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O.
 
-        `flush` writes out what user code has buffered. It runs before the attempt counts as finished work.
+        `after_calls` runs after the functions' `close()`, while they can still count and write to named outputs.
+        `flush` then writes out what they have buffered. Both run before the attempt counts as finished work.
         """
         if not self.plan.executes_locally:
             seed_task(run.start.attempt.task, self.plan.seeds)
         # Caches that outlive a task decide which objects are identical, so pickles must not depend on that.
         set_pickling_by_value(is_on=self.reuse_processes or self.plan.has_timeouts)
         if self.plan.resume is None:
-            return self._compute(run, progress, tracker, flush)
+            return self._compute(run, progress, tracker, after_calls, flush)
         try:
-            compute = partial(self._compute, run, progress, tracker, flush)
+            compute = partial(self._compute, run, progress, tracker, after_calls, flush)
             return run_or_reuse(run, self.plan, progress, compute, may_rerun=tracker is not None)
         finally:
             # Later tasks cannot inherit what this one has read.
@@ -100,13 +103,14 @@ class StageCode(msgspec.Struct, frozen=True):
         run: ipc.ExecuteAttempt,
         progress: Callable[[], None],
         tracker: OutputTracker | None,
+        after_calls: Callable[[], None],
         flush: Callable[[], None],
     ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
         # The result of an interrupted attempt must not be stored for `resume` either.
         with failing_if_interrupted(), detecting_unawaited_coroutines():
-            result = run_task(run, self.plan, self.functions, progress, tracker)
+            result = run_task(run, self.plan, self.functions, progress, tracker, after_calls)
             flush()
         # The function may have caught the error of its lookup.
         variables.refuse_missed()
@@ -212,6 +216,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
     if any(traits_of(function).gives == "tables" for function in maps):
         import numpy.ma  # noqa: F401 - pyarrow would import it in each slot, to convert numpy arrays
+    watch_threads()
     return code
 
 

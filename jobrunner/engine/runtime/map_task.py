@@ -46,6 +46,7 @@ def run_map(
     code: StageFunctions,
     progress: Callable[[], None],
     tracker: OutputTracker | None,
+    after_calls: Callable[[], None],
 ) -> MapResult | OutputResult:
     """Run a map attempt. `tracker` finds the new location of any upstream output that is lost.
 
@@ -66,7 +67,7 @@ def run_map(
         with running(task):
             function = prepare_map(code, plan.input.timeout_s)
             mapper = MapRunner(records, function, task, name=_name_of_map(code, stage), has_results=stage.has_results)
-            result = write_results(run, plan, code, mapper, input_digest)
+            result = write_results(run, plan, code, mapper, input_digest, after_calls)
         stopwatch.add_bytes("read", records.bytes)
         return result
     finally:

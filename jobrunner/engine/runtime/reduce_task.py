@@ -61,6 +61,7 @@ def run_reduce(
     code: StageFunctions,
     progress: Callable[[], None],
     tracker: OutputTracker | None,
+    after_calls: Callable[[], None],
 ) -> OutputResult | MapResult:
     """Run a reduce attempt. `tracker` finds the new location of any map output that is lost.
 
@@ -80,7 +81,7 @@ def run_reduce(
             if stage.is_side:
                 return _write_side_partition(run, plan, task, fetched)
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
-            return write_results(run, plan, code, reducer, fetched.input_digest)
+            return write_results(run, plan, code, reducer, fetched.input_digest, after_calls)
     finally:
         empty_directory(run.scratch)
 

@@ -70,7 +70,12 @@ class TaskRunner(Protocol):
 
 
 def write_results(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, runner: TaskRunner, input_digest: int
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    runner: TaskRunner,
+    input_digest: int,
+    after_calls: Callable[[], None],
 ) -> MapResult | OutputResult:
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
@@ -87,6 +92,7 @@ def write_results(
             with runner.locate_errors(), reporting_fallbacks("write"):
                 results = with_progress(runner.results(), runner.task.progress)
                 _count_results(runner, write(outputs, results))
+            after_calls()
             _discount_unwritten_rows(runner.task)
             runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)
@@ -94,7 +100,7 @@ def write_results(
     if is_reduce and runner.gives == "shuffle_rows":
         summary = _store_sorted(run, stage, runner, input_digest)
     else:
-        summary = _store(run, plan, code, runner, input_digest)
+        summary = _store(run, plan, code, runner, input_digest, after_calls)
 
     stopwatch.add_bytes("reduce" if is_reduce else "write", summary.bytes)
     # Weights are the sizes of the largest partitions and keys.
@@ -115,7 +121,12 @@ def _discount_unwritten_rows(task: Task) -> None:
 
 
 def _store(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, runner: TaskRunner, input_digest: int
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    runner: TaskRunner,
+    input_digest: int,
+    after_calls: Callable[[], None],
 ) -> BlockSummary:
     stage = plan.stage(run.start.attempt.stage)
     task = runner.task
@@ -138,6 +149,7 @@ def _store(
 
         with runner.locate_errors():
             _count_results(runner, _add_results(writer, runner, results))
+        after_calls()
         task.progress()
         runner.bad.flush()
 

@@ -195,7 +195,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
 
 
 def _reported_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
-    """Return a worker's explanation if remote storage or a package installation delays an attempt, or else ""."""
+    """Return a worker's explanation if a store, a thread or a package installation delays an attempt, or else ""."""
     running = (attempt for stage in job.all_stages() for attempt in stage.running.values())
     for attempt in islice(running, _SCANNED_MAX):
         held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None

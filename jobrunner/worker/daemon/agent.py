@@ -39,7 +39,7 @@ from jobrunner.protocol.rpc.server import LazyHandler, WebLoader
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.secret_masking import mask_values, sanitize, secret_values
-from jobrunner.protocol.status import STORE_DELAY, JobStatus
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     RESERVE_TIMEOUT_S,
@@ -656,8 +656,8 @@ class Agent:
         if isinstance(message, ipc.ProgressMade):
             self._core.progress(message.token, message.slow_function)
             return
-        if isinstance(message, ipc.StoreDelayed):
-            self._core.delayed(message.token, STORE_DELAY + message.reason, seconds=message.seconds)
+        if isinstance(message, ipc.AttemptDelayed):
+            self._core.delayed(message.token, message.reason, seconds=message.seconds)
             return
         if isinstance(message, ipc.InputArriving):
             self._core.receiving(message.token, seconds=message.seconds)

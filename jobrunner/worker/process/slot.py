@@ -22,6 +22,7 @@ import msgspec
 from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.retries import report_delays_to
 from jobrunner.data.storage.traffic import traffic
+from jobrunner.engine.functions.background import busy_threads, end_main_thread, wait_for_threads
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
 from jobrunner.engine.functions.slot_state import close_slot_state, consecutive_failures, set_permit_source
@@ -40,6 +41,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutput
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.secret_masking import sanitize
+from jobrunner.protocol.status import STORE_DELAY
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
@@ -75,6 +77,9 @@ if TYPE_CHECKING:
     from jobrunner.engine.runtime.isolated_calls import FunctionProcesses
 
 _ACCESS_CHECK_TTL_S = 0.25
+
+# How long the report of a wait for a thread holds.
+_THREAD_DELAY_S = 1.0
 
 
 class SlotProcess:
@@ -113,7 +118,7 @@ class SlotProcess:
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
         while data := self._attempts.recv(ipc.ATTEMPT_BYTES_MAX):
             run = decode(data)
-            report_delays_to(partial(self._report_delay, run.start.token))
+            report_delays_to(partial(self._report_store_delay, run.start.token))
             traffic_before = traffic.counts()
             ended = self._execute(run)
             if attempt_traffic := traffic.since(traffic_before):
@@ -134,8 +139,8 @@ class SlotProcess:
         if self._function_processes is not None:
             self._function_processes.close()
 
-    def _report_delay(self, token: Token, reason: str, seconds: float) -> None:
-        self._agent.send(ipc.StoreDelayed(token, reason[:TEXT_CHARS_MAX], seconds))
+    def _report_store_delay(self, token: Token, reason: str, seconds: float) -> None:
+        self._agent.send(ipc.AttemptDelayed(token, STORE_DELAY + reason[:TEXT_CHARS_MAX], seconds))
 
     def _reserve_calls(self, limits: CallLimits, count: int) -> Reservation:
         """Ask the leader, through the agent, to permit calls of a rate-limited function.
@@ -294,7 +299,26 @@ class SlotProcess:
             moved=partial(self._find_moved, start.token),
             note_transfer=partial(self._note_transfer, start.token),
         )
-        return stage.run_attempt(run, progress, tracker, flush=self._flush)
+        # In a process that the job reuses, a thread may serve later tasks too, and end only in `close_slot()`.
+        after_calls = partial(self._wait_for_threads, start.token, only_pools=stage.reuse_processes)
+        return stage.run_attempt(run, progress, tracker, after_calls=after_calls, flush=self._flush)
+
+    def _wait_for_threads(self, token: Token, *, only_pools: bool) -> None:
+        """Wait for what the calls have left running, here and in child processes. Raises NonRetryableError."""
+
+        def find_busy() -> list[str]:
+            names = busy_threads(only_pools=only_pools)
+            if self._function_processes is not None:
+                names += self._function_processes.busy_threads()
+            return names
+
+        def report(name: str) -> None:
+            reason = f"its thread {name[:TEXT_CHARS_MAX]!r} to finish"
+            self._agent.send(ipc.AttemptDelayed(token, reason, _THREAD_DELAY_S))
+
+        if self._needs_new_process and not only_pools and find_busy():
+            end_main_thread()
+        wait_for_threads(find_busy, report)
 
     def _flush(self) -> None:
         if self._function_processes is not None:
