@@ -16,6 +16,8 @@ import pickle
 import random
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import thread as thread_pools
 from datetime import timedelta
 
 import cloudpickle
@@ -94,6 +96,43 @@ def test_cursor_of_pymysql_has_a_result_that_can_be_abandoned():
 def test_frames_of_all_threads_are_visible():
     """support.system.portability, engine.program.top_level, and whatever names the line of its caller."""
     assert sys._current_frames()[threading.get_ident()] is sys._getframe()
+
+
+def test_thread_pool_runs_work_items_in_its_workers(monkeypatch):
+    """engine.functions.background"""
+    threads = []
+
+    class Work(thread_pools._WorkItem):
+        def run(self, *arguments):
+            threads.append((self.future, threading.current_thread()._target))
+            super().run(*arguments)
+
+    monkeypatch.setattr(thread_pools, "_WorkItem", Work)
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(int)
+    assert threads == [(future, thread_pools._worker)]
+
+
+def test_threads_have_their_flag_handle_and_pending_work():
+    """engine.functions.background, engine.functions.event_loop"""
+    assert vars(threading.Thread(daemon=True))["_daemonic"] is True
+    assert callable(vars(threading.main_thread())["_os_thread_handle"]._set_done)
+    assert "self.pending_work_items =" in inspect.getsource(find("concurrent.futures.process:_ExecutorManagerThread"))
+
+
+@pytest.mark.parametrize("package", ["multiprocessing", "joblib.externals.loky.backend"])
+def test_new_process_gets_the_original_directory_and_a_tracker(package):
+    """engine.runtime.pool_children, support.system.resource_trackers"""
+    assert "orig_dir=process.ORIGINAL_DIR" in inspect.getsource(find(f"{package}.spawn:get_preparation_data"))
+    tracker = inspect.getsource(inspect.getmodule(find(f"{package}.resource_tracker:main")))
+    assert "util.spawnv_passfds(" in tracker and " import main;" in tracker
+
+
+def test_multiprocessing_has_its_reducers_and_directory():
+    """engine.shipping.loading.changed_globals, engine.runtime.temporary_files"""
+    connection = find("multiprocessing.connection:Connection")
+    assert connection in find("multiprocessing.reduction:ForkingPickler._extra_reducers")
+    assert "util.get_temp_dir()" in inspect.getsource(find("multiprocessing.connection:arbitrary_address"))
 
 
 def test_running_loop_is_none_outside_of_one():

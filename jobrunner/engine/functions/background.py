@@ -96,10 +96,10 @@ def end_main_thread() -> None:
 
 def wait_for_threads(find_busy: Callable[[], list[str]], report: Callable[[str], None]) -> None:
     """Wait until `find_busy` names no thread, and `report` the first name meanwhile. Raises NonRetryableError."""
-    deadline = time.monotonic() + WAIT_S_MAX
+    began = time.monotonic()
     pause_s = _POLL_S_MIN
     while names := find_busy():
-        if time.monotonic() > deadline:
+        if time.monotonic() - began > WAIT_S_MAX:
             raise NonRetryableError(
                 f"the thread {names[0]!r} is still running {WAIT_S_MAX / 60:g} minutes after the task's last call; "
                 "stop it in the function's close(), or start it with daemon=True"

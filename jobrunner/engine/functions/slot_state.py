@@ -7,6 +7,7 @@ The state belongs to one job and one process. That process is a *slot*, which ru
 import gc
 import hashlib
 import inspect
+import pickle
 import time
 import traceback
 from collections import deque
@@ -254,9 +255,10 @@ def _refers_to(value: object, targets: Iterable[object]) -> bool:
 
 def _digest(value: object) -> bytes:
     """Return a digest that shows whether a value was modified in place, or b"" if it cannot be pickled."""
-    digest = hashlib.sha256()
-    try:
-        cloudpickle.dump(value, SimpleNamespace(write=digest.update))
-    except Exception:
-        return b""
-    return digest.digest()
+    # cloudpickle would include the code of a script's class, and the globals that it uses.
+    for dump in (pickle.dump, cloudpickle.dump):
+        digest = hashlib.sha256()
+        with suppress(Exception):
+            dump(value, SimpleNamespace(write=digest.update), pickle.HIGHEST_PROTOCOL)
+            return digest.digest()
+    return b""

@@ -7,11 +7,12 @@
     results          writes results to outputs or to block files
     progress         reports progress between calls
     cursor           the place of the current record in the input
-    user_code        error reports; `unawaited` and `memory_interrupt` raise two errors of their own
+    user_code        error reports; `unawaited` and `interrupts` raise errors of their own
     record_errors    `on_error` and `retries` for the calls of a function. The masters retry whole tasks
     bad_results      `on_error` for the results that cannot be converted or written
     isolated_calls   calls in a child process, for `timeout` and after a crash; `temporary_files` cleans up after them
     result_buffer    the memory in which such a child returns its results
+    pool_children    loads the job in the processes that a task starts with multiprocessing or joblib
     finished_work    reuses an earlier result if there is one, and stores the attempt's result for later reuse
     finished_parts   copies or converts the files of such a result; `local_parts` keeps those of an inline run
     slow_functions   finds a function that should have `expensive=True`

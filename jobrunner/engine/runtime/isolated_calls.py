@@ -45,6 +45,7 @@ from jobrunner.engine.functions.user_function import UserFunction, call_and_awai
 from jobrunner.engine.program.checks.process_reuse import may_use_files
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor
+from jobrunner.engine.runtime.interrupts import failing_if_interrupted
 from jobrunner.engine.runtime.job_code import JobCode, StageCode
 from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
 from jobrunner.engine.runtime.result_buffer import ResultBuffer
@@ -527,7 +528,11 @@ class _FunctionServer:
             use_temporary_directory(request.temporary_directory)
             self._is_calling = True
             try:
-                with observer.observing(**self._observer_arguments), detecting_unawaited_coroutines():
+                with (
+                    observer.observing(**self._observer_arguments),
+                    detecting_unawaited_coroutines(),
+                    failing_if_interrupted(),
+                ):
                     response = self._run(request)
                     flush_each(self._files)
             except BaseException as error:

@@ -4,6 +4,7 @@ Modules are imported from the code bundle, as submitted. See `shipping/loading/i
 """
 
 import importlib
+import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -32,8 +33,9 @@ from jobrunner.engine.program.checks.process_reuse import may_leave_state
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_work import process_environment, run_or_reuse
+from jobrunner.engine.runtime.interrupts import failing_if_interrupted
 from jobrunner.engine.runtime.map_task import run_map
-from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted
+from jobrunner.engine.runtime.pool_children import share_job_with_children
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.engine.runtime.unawaited import detecting_unawaited_coroutines
 from jobrunner.engine.shipping import variables
@@ -49,6 +51,7 @@ from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system import portability
+from jobrunner.support.system.resource_trackers import detach_resource_trackers
 
 _INHERITED_MODULES = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
 
@@ -184,6 +187,10 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     # Decode the splits once, before slots are forked.
     len(plan.splits)
 
+    detach_resource_trackers()
+    # Otherwise each child of a pool would import jobrunner and Arrow itself.
+    multiprocessing.set_forkserver_preload([__name__])
+
     open_before_import = portability.open_files()
     side_files_directory = ""
     if bundle.files:
@@ -217,6 +224,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if any(traits_of(function).gives == "tables" for function in maps):
         import numpy.ma  # noqa: F401 - pyarrow would import it in each slot, to convert numpy arrays
     watch_threads()
+    share_job_with_children(partial(load_code, code_file, plan_file), code_file)
     return code
 
 

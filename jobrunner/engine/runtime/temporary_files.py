@@ -5,7 +5,8 @@ The files of other calls stay until the slot exits, because a later function may
 
 import os
 import tempfile
-from functools import cached_property
+from functools import cache, cached_property
+from multiprocessing import util
 
 from jobrunner.support.system.files import make_directories, remove_tree
 from jobrunner.support.system.portability import short_path
@@ -59,3 +60,15 @@ def use_temporary_directory(directory: str) -> None:
     """Make this process, its libraries and its subprocesses create their temporary files in `directory`."""
     if tempfile.tempdir != directory:
         tempfile.tempdir = os.environ["TMPDIR"] = directory
+
+
+def keep_pool_sockets_in(root: str) -> None:
+    """Make multiprocessing create its sockets below `root`. Its own directory would stay when the slot is killed."""
+
+    @cache
+    def make_directory() -> str:
+        files = TemporaryFiles(root)
+        files.begin_call()
+        return files.short_directory
+
+    util.get_temp_dir = make_directory

@@ -43,7 +43,7 @@ class Forker:
         """Kill a running child and its descendants."""
         pids = [pid]
         for parent in pids:  # Also visits the children that this loop appends.
-            pids += portability.recent_children(parent)
+            pids += portability.except_trackers(portability.recent_children(parent))
             portability.send_signal([parent], signal.SIGKILL)
         self._control.send((pid, 0))
         self._control.recv()
@@ -68,7 +68,7 @@ def _serve(control: Connection, main: Callable[[Connection], None]) -> None:
 
 def _kill_orphans(children: set[int]) -> None:
     """Kill what dead children have left behind. The living ones adopt their own orphans."""
-    while orphans := set(portability.children()) - children:
+    while orphans := portability.except_trackers(set(portability.children()) - children):
         portability.send_signal(orphans, signal.SIGKILL)
         for pid in orphans:
             os.waitpid(pid, 0)

@@ -54,6 +54,9 @@ REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
 # Their files describe processes and devices.
 KERNEL_DIRECTORIES = ("/proc/", "/sys/") if LINUX else ()
 
+# Part of the command line of a resource tracker of multiprocessing or joblib.
+TRACKER_COMMAND = "resource_tracker import main"
+
 # The mount table, in fstab format. May be empty.
 MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)
 
@@ -71,7 +74,6 @@ _HEAP_LARGEST_BYTES = 32 << 20
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _TCP_BYTE_COUNTS = struct.Struct("=120xQQ")  # tcpi_bytes_acked and tcpi_bytes_received in `struct tcp_info`.
 _PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
-_CHILD_POLL_S = 0.01
 
 # See sock_diag(7). A request is a struct nlmsghdr and a struct inet_diag_req_v2, whose ports are big-endian.
 _NETLINK_SOCK_DIAG = 4
@@ -276,13 +278,29 @@ def kill_group(pid: int) -> None:
     """
     descendant_pids = []
     if not LINUX:
-        descendant_pids = descendants(pid)
+        descendant_pids = except_trackers(descendants(pid))
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     # The child may not have created its group yet.
     for victim in (pid, *descendant_pids):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(victim, signal.SIGKILL)
+
+
+def except_trackers(pids: Iterable[int]) -> list[int]:
+    """Leave out the running resource trackers, which must not be killed. See `resource_trackers.py`."""
+    return [pid for pid in pids if TRACKER_COMMAND not in _command_line(pid)]
+
+
+def _command_line(pid: int) -> str:
+    """Return the arguments of a process, or "" if it has exited."""
+    if LINUX:
+        with contextlib.suppress(OSError):
+            return Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+    else:
+        with contextlib.suppress(psutil.Error):
+            return " ".join(psutil.Process(pid).cmdline())
+    return ""
 
 
 def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
@@ -324,15 +342,6 @@ def reap_child(pid: int = -1) -> tuple[int, int] | None:
     if status is None:
         _, status = os.waitpid(pid, 0)
     return pid, os.waitstatus_to_exitcode(status)
-
-
-def wait_for_child() -> None:
-    """Wait until a child may have exited, without reaping it."""
-    if not LINUX:
-        time.sleep(_CHILD_POLL_S)
-        return
-    with contextlib.suppress(ChildProcessError):
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
 
 
 def enlarge_pipe(fd: int) -> int:

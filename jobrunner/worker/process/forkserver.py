@@ -48,6 +48,10 @@ JOB_MODULES = ("jobrunner.client.job",)
 
 _FORK_BACKOFF_S = 0.2
 
+# How long a fork server that exits waits for its descendants to end.
+_CLEANUP_S = 10.0
+_CLEANUP_POLL_S = 0.001
+
 # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
 _POLL_S = 5.0
 
@@ -225,20 +229,19 @@ class ForkServer:
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
             orphans = set(portability.children()) - self._helpers - set(self._pids.values())
-            portability.send_signal(orphans, signal.SIGKILL)
+            portability.send_signal(portability.except_trackers(orphans), signal.SIGKILL)
 
     def _kill_all(self) -> None:
         for pid in self._pids.values():
             portability.kill_group(pid)
 
-        # Orphans of killed processes are reparented here and may have children too.
-        for _ in range(100):
+        # Orphans of killed processes are reparented here and may have children too. Resource trackers then exit.
+        deadline = time.monotonic() + _CLEANUP_S
+        while (survivors := portability.children()) and time.monotonic() < deadline:
+            portability.send_signal(portability.except_trackers(survivors), signal.SIGKILL)
+            time.sleep(_CLEANUP_POLL_S)
             processes.reap()
-            survivors = portability.children()
-            if not survivors:
-                return
-            portability.send_signal(survivors, signal.SIGKILL)
-            portability.wait_for_child()
+        portability.send_signal(survivors, signal.SIGKILL)
 
 
 # --- the base fork server ---------------------------------------------------------------------------------------------
@@ -291,6 +294,8 @@ def _import_numpy() -> None:
 
 def _import_modules(preload: Sequence[str] = ()) -> None:
     """Preload the modules that slots and jobs need, and warm up functions whose first call is slow."""
+    import multiprocessing.forkserver  # noqa: F401 - `load_code` configures it.
+
     import numpy
     import pyarrow
     import pyarrow.compute

@@ -31,9 +31,10 @@ from jobrunner.engine.functions.user_function import set_isolation
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.resume.retention import room_on_filled_disk
 from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.interrupts import failing_if_interrupted, interrupt
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
-from jobrunner.engine.runtime.memory_interrupt import failing_if_interrupted, interrupt_for_memory
 from jobrunner.engine.runtime.slow_functions import slow_function
+from jobrunner.engine.runtime.temporary_files import keep_pool_sockets_in
 from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shipping.variables import set_variables, stored_env
@@ -266,6 +267,7 @@ class SlotProcess:
         if self._function_processes is None:
             plan = load_plan(run.plan) if self._code is None else self._code.plan
             limit_polars_threads(stage.resources.milli_cpus for stage in plan.stages)
+            keep_pool_sockets_in(f"{run.temporary}/pools")
             self._prepare_isolation(run, plan)
         self._plan = self._loaded_code(run.plan).plan
         if refusal := self._check_access(start, self._plan):
@@ -380,7 +382,7 @@ class SlotProcess:
             self._returned_memory_at = time.monotonic()
             size = attempt_bytes(os.getpid(), limit=limit)
         if size > limit:
-            interrupt_for_memory(memory_message(size, limit))
+            interrupt(MemoryError(memory_message(size, limit)))
 
         # The memory belonged to the previous attempt, or was only retained by the allocator.
         self._memory_bytes = limit

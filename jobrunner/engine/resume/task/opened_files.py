@@ -70,6 +70,7 @@ _JOBRUNNER_IO_PATHS = (
     "engine/shuffle/files/",
     "support/system/files.py",
     "support/system/portability.py",
+    "support/system/resource_trackers.py",
     "engine/shipping/loading/side_files.py",
     "worker/process/commit_task.py",
 )

@@ -2,6 +2,7 @@
 
 importing       imports the job's modules from the submitted source
 restore         restores the submitter's global values, comparing them by their fingerprints
+changed_globals passes the globals that a task has changed on to its child processes
 process_settings  applies the submitter's process-wide settings, such as log levels
 environment     installs required packages
 side_files      extracts the files shipped with the job

@@ -78,6 +78,17 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     variable_names: list[bytes] = []  # Those of all environment variables of the submitter.
 
 
+class RestoredJob(msgspec.Struct):
+    """Where this process has the job's variables, and what the submitter had in them."""
+
+    owners: dict[str | int, ModuleType | type] = {}  # By module name or class number.
+    class_numbers: dict[int, int] = {}  # By `id()`.
+    variables: dict[Place, SavedValue] = {}
+
+
+restored = RestoredJob()
+
+
 def restore(encoded: bytes) -> Any:
     """Import the modules of an encoded SavedJob, restore their values, and return the functions.
 
@@ -118,7 +129,7 @@ def fill_alias(alias: object, state: tuple[dict[str, object], object]) -> None:
     scope["__value__"] = value
 
 
-class _SnapshotUnpickler(pickle.Unpickler):
+class SnapshotUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, resolve: Callable[[Any], Any]) -> None:
         super().__init__(io.BufferedReader(io.BytesIO(data)))
         self._resolve = resolve
@@ -160,7 +171,7 @@ class _Restorer(Fingerprinter):
         register_classes([self._class(number) for number in range(len(snapshot.classes))])
         self._set_internals(is_last_try=False)
 
-        pickles = _SnapshotUnpickler(snapshot.pickles, self._resolve)
+        pickles = SnapshotUnpickler(snapshot.pickles, self._resolve)
         self._restore_values(pickles)
         self._set_internals(is_last_try=True)
         functions = pickles.load()
@@ -174,11 +185,13 @@ class _Restorer(Fingerprinter):
             self.fingerprint([self._values, functions])  # As a side effect, this fills `self.generators`.
             adopt_generators(self.generators.values())
 
-        variables = [(self._owner(place), place[1]) for value in snapshot.values for place in value.places]
-        watch_globals(partial(_current_globals, variables, snapshot.task_modules))
+        restored.owners = dict([*self._modules.items(), *self._classes.items()])
+        restored.class_numbers = self.class_numbers
+        restored.variables = {place: value for value in snapshot.values for place in value.places}
+        watch_globals(partial(_current_globals, snapshot.task_modules))
         return functions
 
-    def _restore_values(self, pickles: _SnapshotUnpickler) -> None:
+    def _restore_values(self, pickles: SnapshotUnpickler) -> None:
         """Give each variable the imported object if that equals the submitter's value, or else the pickled one."""
         values = self._snapshot.values
         # Compare all values before replacing any, because one may contain another.
@@ -249,7 +262,7 @@ class _Restorer(Fingerprinter):
                     "define it at the top level of a module, independent of files and environment, and start the job "
                     'under `if __name__ == "__main__":`'
                 )
-            cls = _SnapshotUnpickler(record.skeleton, self._resolve).load()
+            cls = SnapshotUnpickler(record.skeleton, self._resolve).load()
             self._pending_internals += [(cls, name, data) for name, data in record.internals.items()]
             if record.place is not None:
                 self._assign(record.place, cls)
@@ -263,7 +276,7 @@ class _Restorer(Fingerprinter):
         self._pending_internals = []
         for cls, name, data in pending:
             try:
-                setattr(cls, name, _SnapshotUnpickler(data, self._resolve).load())
+                setattr(cls, name, SnapshotUnpickler(data, self._resolve).load())
             except Exception:
                 if is_last_try:
                     raise
@@ -330,8 +343,8 @@ class _Restorer(Fingerprinter):
         return self.fingerprint(copy, is_ordered=False) != fingerprint
 
 
-def _current_globals(variables: list[tuple[ModuleType | type, str]], task_modules: list[str]) -> list[object]:
-    values = [look_up(owner, path) for owner, path in variables]
+def _current_globals(task_modules: list[str]) -> list[object]:
+    values = [look_up(restored.owners[owner], path) for owner, path in restored.variables]
     for module in filter(None, map(sys.modules.get, task_modules)):
         values += [value for name, value in vars(module).items() if not name.startswith("__")]
     return values
