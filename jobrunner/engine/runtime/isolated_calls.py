@@ -51,7 +51,13 @@ from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
 from jobrunner.engine.runtime.result_buffer import ResultBuffer
 from jobrunner.engine.runtime.temporary_files import TemporaryFiles, use_temporary_directory
 from jobrunner.engine.runtime.unawaited import detecting_unawaited_coroutines
-from jobrunner.engine.runtime.user_code import FailureReport, IsolatedError, describe_failure
+from jobrunner.engine.runtime.user_code import (
+    FailureReport,
+    IsolatedError,
+    describe_failure,
+    original_error,
+    summary_with_causes,
+)
 from jobrunner.engine.shipping.loading.open_files import flush_each, flush_job_buffers, open_files
 from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.support.ids import AttemptId
@@ -536,9 +542,10 @@ class _FunctionServer:
                     response = self._run(request)
                     flush_each(self._files)
             except BaseException as error:
-                response = _ChildResponse(
-                    failure=describe_failure(error), is_record_error=may_be_caused_by_record(error)
-                )
+                failure = describe_failure(error)
+                # The message may become the reason of a kept record, which has no traceback.
+                failure = msgspec.structs.replace(failure, message=summary_with_causes(original_error(error)))
+                response = _ChildResponse(failure=failure, is_record_error=may_be_caused_by_record(error))
             flush_stdio()
             self._add_effects(response)
             self._send(response)

@@ -33,7 +33,13 @@ from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction
 from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor, TracedBatch
-from jobrunner.engine.runtime.user_code import IsolatedError, is_debugger_quit, original_error, summary
+from jobrunner.engine.runtime.user_code import (
+    IsolatedError,
+    is_debugger_quit,
+    original_error,
+    summary,
+    summary_with_causes,
+)
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError, NonRetryableError, TaskError
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -310,7 +316,7 @@ class ErrorGuard:
                 original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
 
-        self._set_aside(original, summary(original_error(error)))
+        self._set_aside(original, summary_with_causes(original_error(error)))
         return self._dropped
 
     def _set_aside(self, record: object, reason: str) -> None:

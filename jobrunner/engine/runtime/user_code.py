@@ -8,6 +8,7 @@ import sysconfig
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -42,6 +43,7 @@ _LIBRARY_PATHS = (
 )
 _STDLIB_DIRECTORY = sysconfig.get_paths()["stdlib"] + os.sep
 _MESSAGE_CHARS_MAX = 2_000
+_CAUSES_MAX = 20  # A chain may be a cycle.
 _TRACEBACK_CHARS_MAX = 16_000
 _DEBUGGER_HINT = "a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True"
 _NO_MODULE_HINT = (
@@ -182,6 +184,30 @@ def summary(error: BaseException) -> str:
         # The error's __str__ may be user code.
         text = type(error).__name__
     return escape_surrogates(shorten(text, _MESSAGE_CHARS_MAX))
+
+
+def summary_with_causes(error: BaseException) -> str:
+    """Like `summary`, but also name the first exception of a group and the root of a chain, as a traceback would."""
+    chain = [error]
+    while len(chain) < _CAUSES_MAX and (inner := _inner_error(chain[-1])) is not None:
+        chain.append(inner)
+
+    members = [inner for outer, inner in pairwise(chain) if isinstance(outer, BaseExceptionGroup)]
+    root = chain[-1:] if len(chain) > 1 else []
+    causes = [cause for cause in (*members, *root) if not isinstance(cause, BaseExceptionGroup)]
+    return "; caused by ".join(dict.fromkeys(map(summary, [error, *causes])))
+
+
+def _inner_error(error: BaseException) -> BaseException | None:
+    if isinstance(error, BaseExceptionGroup):
+        return error.exceptions[0]  # type: ignore[no-any-return]
+    if error.__suppress_context__:
+        return error.__cause__
+
+    # If jobrunner has caught the context, as before a retry, it belongs to another call.
+    trace = getattr(error.__context__, "__traceback__", None)
+    is_ours = trace is not None and trace.tb_frame.f_code.co_filename.startswith(_PACKAGE_PATH)
+    return None if is_ours else error.__context__
 
 
 def user_traceback(error: BaseException) -> str:
