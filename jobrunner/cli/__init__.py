@@ -42,8 +42,9 @@ def main() -> None:
 
     from contextlib import ExitStack
 
-    from jobrunner.cli.output.stdio import escape_unprintable, guard_streams, reopen_closed_streams
+    from jobrunner.cli.output.stdio import escape_unprintable, guard_streams
     from jobrunner.support.system.gc_pause import gc_paused
+    from jobrunner.support.system.streams import reopen_closed_streams
 
     reopen_closed_streams()
     escape_unprintable()

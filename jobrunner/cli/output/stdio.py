@@ -13,19 +13,6 @@ from typing import Any, ClassVar, TextIO
 from jobrunner.support.encoding.terminal import escape_encoded_controls
 
 
-def reopen_closed_streams() -> None:
-    """Open /dev/null in place of any closed standard stream, as left by a supervisor or `<&-`.
-
-    Otherwise the next opened file would reuse the descriptor, and libuv aborts when such a file is closed.
-    """
-    while (null := os.open(os.devnull, os.O_RDWR)) <= 2:
-        os.set_inheritable(null, True)
-    os.close(null)
-    sys.stdin = sys.stdin or os.fdopen(0, closefd=False)
-    sys.stdout = sys.stdout or os.fdopen(1, "w", closefd=False)
-    sys.stderr = sys.stderr or os.fdopen(2, "w", closefd=False)
-
-
 def escape_unprintable() -> None:
     """Escape characters that the terminal cannot encode (`\\xe9`) instead of raising an error."""
     for stream in (sys.stdout, sys.stderr):

@@ -24,6 +24,7 @@ from jobrunner.support.system.gc_pause import freeze_objects
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.support.system.portability import can_fork, has_open_output
+from jobrunner.support.system.streams import reopen_closed_streams
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
@@ -97,6 +98,7 @@ def expecting_run(
 
     `urls` are the job's other inputs and outputs, as the user gave them. They are only a hint for what to import early.
     """
+    reopen_closed_streams()
     if any("s3://" in str(url) for url in (options.get("input"), options.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:

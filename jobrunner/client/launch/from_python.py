@@ -26,6 +26,7 @@ from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.public_calls import adopt_user_frames
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.system.imports import fast_imports
+from jobrunner.support.system.streams import reopen_closed_streams
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
@@ -65,6 +66,7 @@ def run_query(job: "JobDefinition", run_options: RunOptions, local_query: LocalQ
 def _outcome(job: "JobDefinition", options: RunOptions, local_query: LocalQuery | None = None) -> Outcome:
     from jobrunner.engine.graph.stages import graph_of
 
+    reopen_closed_streams()
     if local_query is not None and local_query.is_small is None:
         # More tasks would only run in sequence.
         options = {"mappers": 1, **options, "slots": 1}

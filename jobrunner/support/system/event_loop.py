@@ -4,11 +4,14 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from jobrunner.support.system.streams import reopen_closed_streams
+
 T = TypeVar("T")
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a uvloop event loop, which uses half the CPU time, or an asyncio loop if uvloop is not installed."""
+    reopen_closed_streams()
     try:
         import uvloop
     except ImportError:

@@ -38,6 +38,7 @@ from typing import Any, NamedTuple
 
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import SEED_VARIABLE, environment_with_hash_seed
+from jobrunner.support.system.streams import flush_stdio
 
 LINUX = sys.platform == "linux" and os.environ.get("JOBRUNNER_PORTABLE", "") in ("", "0")
 if not LINUX:
@@ -108,8 +109,7 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. If `may_fork` is set and this
     process has a fixed hash seed, a fresh interpreter inherits that seed, as a fork would. Otherwise its seed is 0.
     """
-    sys.stdout.flush()
-    sys.stderr.flush()
+    flush_stdio()
     if not (may_fork and can_fork()):
         inherits_seed = may_fork and os.environ.get(SEED_VARIABLE, "").isdecimal()
         environment = os.environ if inherits_seed else environment_with_hash_seed()
@@ -171,7 +171,9 @@ def _python_command(main: Callable[[], None]) -> list[str]:
     pickler.dump(main)
     setup = f"import gc, sys; gc.disable(); sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}"
     start = f"main = pickle.loads({data.getvalue()!r}); gc.freeze(); gc.enable(); main()"
-    return [sys.executable, "-P", "-c", f"{setup}; {start}"]
+    # If a file of the program has taken the descriptor of a closed standard stream, exec closes that again.
+    reopen = "jobrunner.support.system.streams.reopen_closed_streams()"
+    return [sys.executable, "-P", "-c", f"{setup}; {reopen}; {start}"]
 
 
 def _inherit_socket(fd: int) -> socket.socket:

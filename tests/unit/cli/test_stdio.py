@@ -30,7 +30,7 @@ def test_closed_standard_streams_are_reopened_at_startup() -> None:
     """Otherwise libuv aborts commands started by a supervisor that closes these streams."""
     code = (
         "import os, sys\n"
-        "from jobrunner.cli.output.stdio import reopen_closed_streams\n"
+        "from jobrunner.support.system.streams import reopen_closed_streams\n"
         "reopen_closed_streams()\n"
         "print('to nobody', flush=True)\n"
         "print(sys.stdin.read() == '', os.open(os.devnull, 0) > 2, file=sys.stderr)\n"
