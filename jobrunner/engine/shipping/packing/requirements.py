@@ -64,7 +64,9 @@ class RequirementsReader:
     def _read_lock_file(self, file: Path) -> str:
         text = _read_text(file)
         if file.name == "uv.lock":
-            text = run_uv(["export", "--quiet", "--frozen", "--all-packages", "--format=pylock.toml"], file.parent)
+            # The project's `required-version` is meant for the user's uv, and would stop ours.
+            options = ["--quiet", "--no-config", "--frozen", "--all-packages", "--format=pylock.toml"]
+            text = run_uv(["export", *options], file.parent)
         lock = tomllib.loads(text)
         packages = []
         for package in lock["packages"]:

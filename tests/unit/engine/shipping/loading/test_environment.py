@@ -119,3 +119,14 @@ def test_oldest_environments_are_evicted_unless_in_use(tmp_path: Path, monkeypat
         fcntl.flock(lock, fcntl.LOCK_SH)
         environment._prune(tmp_path)
     assert {file.parent.name for file in tmp_path.glob("*/ready")} == {"busy", "new"}
+
+
+def test_lock_file_is_read_whichever_uv_its_project_requires(tmp_path):
+    project = '[project]\nname = "shop"\nversion = "2"\n[tool.uv]\nrequired-version = "==0.1.0"\n'
+    (tmp_path / "pyproject.toml").write_text(project)
+    package = '[[package]]\nname = "shop"\nversion = "2"\nsource = { editable = "." }\n'
+    (tmp_path / "uv.lock").write_text(f'version = 1\nrequires-python = ">=3.14"\n{package}')
+
+    reader = RequirementsReader()
+    assert reader.read(Job(map=str.split, requirements=tmp_path / "uv.lock")._graph).file_name == "pylock.toml"
+    assert reader.directories == [tmp_path.resolve()]
