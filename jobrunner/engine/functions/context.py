@@ -214,6 +214,7 @@ class Task:
     cursor: Any = field(default=None, init=False)  # The RecordCursor of the attempt.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
     result_screen: Any = field(default=None, init=False)  # The ResultScreen for what the attempt stores or writes.
+    mask_secrets: Callable[[str], str] = field(default=str, init=False)  # For the names of the user's counters.
     suspects_gpu: bool = field(default=False, init=False)  # See `Start.suspects_gpu`.
     warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.
     provisional_errors: dict[str, str] = field(default_factory=dict, init=False)  # See `fail_provisionally`.
@@ -370,7 +371,12 @@ class Task:
                     f"counter {name!r} reached a value of {int(counter.value).bit_length()} bits in one task, "
                     "but must stay between -2**63 and 2**64 - 1; count in a larger unit"
                 )
-        return {name: int(counter.value) for name, counter in sorted(self.counters.items()) if counter.value}
+        # A function may count errors by their text. Names that differ only in a secret become one.
+        values: dict[str, int] = {}
+        for name, counter in sorted(self.counters.items()):
+            shown = name if is_built_in(name) else self.mask_secrets(name)
+            values[shown] = values.get(shown, 0) + int(counter.value)
+        return {name: value for name, value in values.items() if value}
 
     def notes(self) -> AttemptNotes:
         """Return the warnings, parameter reads and provisional errors of the task's functions."""

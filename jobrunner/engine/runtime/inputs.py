@@ -312,21 +312,28 @@ def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iter
     return chain.from_iterable(map(pairs_of, _read_rows(runs, progress)))
 
 
-def new_bad_records(run: ipc.ExecuteAttempt, plan: JobPlan) -> BadRecords:
-    """Return the tracker of an attempt's bad records, whose reasons it masks like the error of a failed attempt."""
+def _secret_masker(run: ipc.ExecuteAttempt, plan: JobPlan) -> Callable[[str], str]:
+    """Return a function that masks the secrets of an attempt in a text."""
 
-    # This waits for the first bad record, because the job's code may set variables.
+    # This waits for the first text, because the job's code may set variables.
     @cache
     def secrets() -> list[str]:
         return secret_values(
             plan.params, dict(os.environ), {"token": run.cluster_token}, env=stored_env(plan.large_blobs)
         )
 
-    return BadRecords(plan.input, mask=lambda reason: mask_text(mask_values(reason, secrets())))
+    return lambda text: mask_values(text, secrets())
+
+
+def new_bad_records(run: ipc.ExecuteAttempt, plan: JobPlan) -> BadRecords:
+    """Return the tracker of an attempt's bad records, whose reasons it masks like the error of a failed attempt."""
+    mask_secrets = _secret_masker(run, plan)
+    return BadRecords(plan.input, mask=lambda reason: mask_text(mask_secrets(reason)))
 
 
 def new_task(run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> Task:
     """Return the context in which a map or reduce attempt calls the user's functions."""
     task = Task(run.start.attempt, plan.params, f"{run.scratch}/user", on_progress=progress, plan=plan)
+    task.mask_secrets = _secret_masker(run, plan)
     task.suspects_gpu = run.start.suspects_gpu
     return task

@@ -147,3 +147,22 @@ def test_invalid_env_is_refused_without_showing_a_value(env):
     with pytest.raises(jr.SpecError, match="env") as raised:
         jr.from_items([0]).map(read_variables).collect(env=env, inline=True)
     assert SECRET not in str(raised.value)
+
+
+def count_refusals(user):
+    jr.counter(f"403 for {user}").add()
+    jr.counter(f"403 for {os.environ[user]}").add()
+    return {"user": user}
+
+
+@pytest.mark.parametrize("place", ["cluster", "timeout", "inline"])
+def test_names_of_counters_are_masked(cluster, place, tmp_path):
+    options = {"inline": True} if place == "inline" else {"cluster": cluster}
+    users = jr.from_items(["ANN", "BOB"]).map(count_refusals, timeout=60 if place == "timeout" else None)
+    env = {"ANN": SECRET, "BOB": SECRET.upper(), "UNIT": "records"}
+    result = users.write_json(tmp_path / "out", env=env, mappers=1, **options)
+
+    refusals = {name: count for name, count in result.counters.items() if name.startswith("403")}
+    assert refusals == {"403 for ***": 2, "403 for ANN": 1, "403 for BOB": 1}
+    assert result.counters["input.records"] == 2
+    assert SECRET not in (tmp_path / "out/_SUCCESS").read_text()
