@@ -8,6 +8,7 @@
     joins          merging the records that a join has matched
     key_reader     reading the key of each record; `key_columns` encodes those of whole chunks
     key_families   finding keys that cannot match or be sorted together
+    key_numbers    refusing to group floats with decimals
     folds          the reducers of aggregate, as folds of Python values
     copies         buffering the results of a function
     chunks         the batches of records on which expressions run

@@ -34,6 +34,7 @@ from jobrunner.dataset.operators.records.evaluation import ChunkEvaluator
 from jobrunner.dataset.operators.records.float_marks import unmarked_value
 from jobrunner.dataset.operators.records.folds import AggregateField, GroupMerger, note_key
 from jobrunner.dataset.operators.records.key_columns import canonical_keys, distinct_keys
+from jobrunner.dataset.operators.records.key_numbers import KeyNumbers, check_numbers, numbers_in
 from jobrunner.dataset.operators.records.key_reader import KeyReader
 from jobrunner.dataset.operators.records.mixed_columns import ArrowColumn, MixedColumn, PackedColumn, ValueColumn
 from jobrunner.dataset.operators.records.transport import UNPACKED_ROWS_MAX
@@ -513,11 +514,15 @@ class MergeColumns(Operator, frozen=True):
         last_group: list[pa.RecordBatch] = []
         mergers = {position: GroupMerger(state.result) for position, state in aggregation.states_of("pickled")}
         merged: Columns = []
+        numbers = set[KeyNumbers]()
         for batch in slices_of(items, UNPACKED_ROWS_MAX):
             rows = concatenated([*last_group, batch])
             groups = _sorted_groups(rows[KEY])
             columns: Columns = [PackedColumn(rows[name]) for name in aggregation.names]
             merged = aggregation.folded(columns, groups)
+            for name, column in zip(aggregation.key_names, merged, strict=False):
+                numbers.update(_numbers_in_column(column, f"the key {name!r}"))
+            check_numbers(numbers)
 
             keys = aggregation.keys(merged) if mergers else ()
             results = [
@@ -562,6 +567,13 @@ class MergeColumns(Operator, frozen=True):
                 column = _means(state.result, computed[name], counts=column)
             computed[name] = column
         return replace(chunk_without_positions([{}] * len(rows)), computed=computed)
+
+
+def _numbers_in_column(column: MixedColumn, part: str) -> Iterable[KeyNumbers]:
+    array = column.simple_array()
+    if array is None or pa.types.is_floating(array.type) or pa.types.is_decimal(array.type):
+        return numbers_in(column.values(), part)
+    return ()
 
 
 def _sorted_groups(keys: pa.Array) -> Groups:

@@ -14,6 +14,7 @@ from jobrunner.dataset.operators.fields import blame
 from jobrunner.dataset.operators.functions import Apply, is_frame, records_of, rows_in_frame
 from jobrunner.dataset.operators.keys import sort_encoder, with_original_zones
 from jobrunner.dataset.operators.records.key_families import check_families, families_in, family_bits
+from jobrunner.dataset.operators.records.key_numbers import KeyNumbers, check_numbers, numbers_in
 from jobrunner.dataset.operators.records.key_reader import KeyReader, keyed_records
 from jobrunner.dataset.plan.graph import Key
 from jobrunner.engine.functions.context import task
@@ -22,6 +23,7 @@ from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.runtime.progress import Steps
 from jobrunner.support.errors import NonRetryableError
 
+_CHECKED_KEYS = 256
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
 
 
@@ -59,6 +61,9 @@ class MapGroups(Apply, frozen=True):
     order: Key | None = None  # Set if the values come from `ByKeyThenOrder`.
 
     method = "map_groups"
+
+    def start(self, items: Iterator[Group], hook_calls: list[Iterator[object]]) -> Iterator[object]:
+        return super().start(_with_checked_numbers(items), hook_calls)
 
     def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
         from jobrunner.engine.shuffle.kernels.groups import ValueIterator, read_once
@@ -111,6 +116,20 @@ def is_table(result: object) -> bool:
     if not isinstance(result, dict):
         return is_frame(result)
     return bool(result) and all(hasattr(value, "__array__") and getattr(value, "ndim", 1) for value in result.values())
+
+
+def _with_checked_numbers(groups: Iterator[Group]) -> Iterator[Group]:
+    """Pass the groups on. Their keys are checked many at a time, since one check takes longer than a small group."""
+    numbers = set[KeyNumbers]()
+    while True:
+        keys = []
+        for group in islice(groups, _CHECKED_KEYS):
+            keys.append(group[0])
+            yield group
+        if not keys:
+            return
+        numbers.update(numbers_in(keys, "the key"))
+        check_numbers(numbers)
 
 
 def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> Iterator[bytes]:

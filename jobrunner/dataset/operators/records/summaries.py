@@ -18,6 +18,7 @@ from jobrunner.dataset.operators.fields import KnownFields, add_known_fields
 from jobrunner.dataset.operators.records.chunks import Chunk
 from jobrunner.dataset.operators.records.field_notes import FIELDS_MAX
 from jobrunner.dataset.operators.records.key_families import KeyFamily
+from jobrunner.dataset.operators.records.key_numbers import KeyNumbers
 from jobrunner.dataset.operators.tables.exchange import SUMMARY_COLUMN, broadcast
 from jobrunner.dataset.operators.tables.packing import pickled, unpacked
 from jobrunner.support.errors import NonRetryableError
@@ -33,24 +34,26 @@ class Summary(msgspec.Struct):
     # The dataset's fields, including those of dropped records, and whether each is certain. A field is uncertain if it
     # was only assumed for an empty side, or seen only in a function's results that were then filtered out.
     known: KnownFields = {}
+    key_numbers: set[KeyNumbers] = set()
 
     @classmethod
     def merged(cls, batches: Iterable[pa.RecordBatch]) -> "Summary":
         """Combine results of `to_batch`."""
         summary = cls()
         for batch in batches:
-            for fields, has_non_rows, families, argument_types, known in unpacked(batch.column(0)):
+            for fields, has_non_rows, families, argument_types, known, *numbers in unpacked(batch.column(0)):
                 summary.add_fields(fields)
                 summary.has_non_rows |= has_non_rows
                 summary.key_families.update(families)
                 summary.argument_types |= argument_types
                 add_known_fields(summary.known, known)
+                summary.key_numbers.update(numbers)
         return summary
 
     def to_batch(self) -> pa.RecordBatch:
         # The pickle of a set would differ between attempts.
         values = self.fields, self.has_non_rows, sorted(self.key_families), self.argument_types, self.known
-        return batch_of({SUMMARY_COLUMN: pickled([values])}, 1)
+        return batch_of({SUMMARY_COLUMN: pickled([(*values, *sorted(self.key_numbers))])}, 1)
 
     def add_chunk(self, chunk: Chunk) -> None:
         rows = chunk.records if chunk.are_dicts else [row for row in map(as_row, chunk.records) if row is not None]

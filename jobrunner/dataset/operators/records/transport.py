@@ -36,6 +36,7 @@ from jobrunner.dataset.operators.records.key_columns import (
     sort_keys,
 )
 from jobrunner.dataset.operators.records.key_families import check_families
+from jobrunner.dataset.operators.records.key_numbers import KeyNumbers, check_numbers, numbers_in, numbers_in_parts
 from jobrunner.dataset.operators.records.mixed_columns import ArrowColumn, PackedColumn
 from jobrunner.dataset.operators.records.summaries import Summary, summaries
 from jobrunner.dataset.operators.tables.aggregation import FoldRows
@@ -152,9 +153,16 @@ class Pack(Operator, frozen=True):
 
     def _encoded(self, name: str, keys: Sequence[object], summary: Summary) -> pa.Array:
         if name == KEY and not self.is_join_side:
+            summary.key_numbers.update(_numbers_in_keys(keys))
             return distinct_keys(keys)
         summary.key_families |= key_families(keys)
         return join_keys(keys) if name == KEY else sort_keys(keys, self.descending)
+
+
+def _numbers_in_keys(keys: Sequence[object]) -> Iterator[KeyNumbers]:
+    if isinstance(keys, TupleKeys):
+        return numbers_in_parts(keys.fields, "the key")
+    return numbers_in(keys, "the key")
 
 
 def _note_hot_key(keys: Sequence[object], encoded: pa.Array) -> None:
@@ -248,6 +256,7 @@ class MergeSummaries(Operator, frozen=True):
     def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
         for count in self.edge_counts:
             summary = Summary.merged(chain.from_iterable(islice(items, count)))
+            check_numbers(summary.key_numbers)
             if self.order is not None:
                 check_families(self.order.method, self.order, summary.key_families)
             yield 0, summary.to_batch()
