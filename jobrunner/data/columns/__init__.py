@@ -12,6 +12,7 @@ texts           columns as the text and JSON that Python gives for their values;
 metadata        the metadata of columns: extension types, Hugging Face's features and GeoParquet
 arrow           arrays from buffers and back, without pyarrow's slow imports
 fields          the fields of a dict, a dataclass or a model
+missing_text    NaN as the missing value of a column of text
 object_reuse    copies of the objects that user code may modify after yielding them
 torch_tensors   PyTorch's tensors as arrays and in pickles; `polars_constants` serializes Polars' expressions
 

@@ -51,6 +51,13 @@ def as_row(record: Any) -> Fields | None:
     return None
 
 
+def as_written_row(record: Any) -> Fields | None:
+    """Like `as_row`, but also for a named tuple. It is a row in a table or an output, and a tuple everywhere else."""
+    if isinstance(record, tuple) and hasattr(record, "_asdict"):
+        return record._asdict()  # type: ignore[no-any-return]
+    return as_row(record)
+
+
 @lru_cache(maxsize=256)
 def _field_names(record_type: Any) -> tuple[str, ...] | None:
     """Return the fields of a dataclass that is not also a mapping, or None for any other class."""

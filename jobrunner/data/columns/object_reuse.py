@@ -29,7 +29,7 @@ from uuid import UUID
 
 import numpy as np
 
-from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.fields import as_written_row
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.support.errors import TaskError
 
@@ -133,7 +133,7 @@ class CopiedRecords:
     def extend(self, records: Iterable[Any]) -> None:
         values = self._values
         for record in records:
-            if type(record) is not dict and self._as_dicts and (row := as_row(record)) is not None:
+            if type(record) is not dict and self._as_dicts and (row := as_written_row(record)) is not None:
                 record = row
 
             if type(record) is not dict:

@@ -45,9 +45,10 @@ from jobrunner.data.columns.arrow import (
     text_column,
 )
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.fields import Float32, MapDict, as_row
+from jobrunner.data.columns.fields import Float32, MapDict, as_written_row
 from jobrunner.data.columns.inference import UNDECODABLE_TEXT
 from jobrunner.data.columns.metadata import metadata_of, with_metadata
+from jobrunner.data.columns.missing_text import is_text_with_nans, without_nans
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
@@ -126,7 +127,7 @@ def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
 
 def as_dict(row: object) -> dict[str, Any]:
     """Return the fields of a row, which may share objects with it. Raises InvalidRowError."""
-    fields: dict[Any, Any] | None = as_row(row)
+    fields: dict[Any, Any] | None = as_written_row(row)
     if fields is None:
         raise InvalidRowError(row)
     return fields
@@ -184,9 +185,7 @@ def plain_copy(value: Any) -> Any:
     if isinstance(value, UUID):
         return str(value)
 
-    if isinstance(value, tuple) and hasattr(value, "_asdict"):
-        return plain_copy(value._asdict())
-    if (row := as_row(value)) is not None:
+    if (row := as_written_row(value)) is not None:
         return plain_copy(row)
     if is_row(value):  # A pydantic RootModel.
         return plain_copy(value.model_dump())
@@ -560,8 +559,19 @@ def struct_of_fields(
     targets = {}
     if target is not None and pa.types.is_struct(target):
         targets = {field.name: field.type for field in target}
-    columns = {name: column_of(values, targets.get(name), child_path_of(path, name)) for name, values in fields.items()}
+    columns = {name: field_column(fields[name], targets.get(name), child_path_of(path, name)) for name in fields}
     return struct_of(columns, length)
+
+
+def field_column(values: Sequence[object], target: pa.DataType | None, path: str) -> pa.Array:
+    """Like `column_of`, but NaN is null among text. Only a column that has failed is searched for it."""
+    try:
+        return column_of(values, target, path)
+    except ColumnTypeError:
+        is_declared = target is not None and family(_value_type(target)) is Family.TEXT
+        if (target is not None and not is_declared) or not is_text_with_nans(values, is_declared=is_declared):
+            raise
+    return column_of(without_nans(values), target, path)
 
 
 @lru_cache(maxsize=256)
@@ -619,7 +629,9 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
         return _tuple_column(values, target, path)
 
     try:
-        items = column_of(list(chain.from_iterable(values)), item_type, path)
+        # A tuple of text and a float is no column of text.
+        convert = column_of if kind is tuple else field_column
+        items = convert(list(chain.from_iterable(values)), item_type, path)
     except ColumnTypeError:
         if kind is not tuple or item_type is not None or len(set(map(len, values))) > 1:
             raise

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 import msgspec
 
 from jobrunner.data.columns.fields import MapDict
+from jobrunner.data.columns.missing_text import clear_nans, is_text_with_nans
 from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import (
@@ -142,6 +143,22 @@ class RowTextEncoder:
     def add_types(self, encoded: str) -> None:
         """Include the `encoded_types` of another converter."""
         self._merge(json.loads(encoded))
+
+    def has_text_in(self, name: str) -> bool:
+        """Return whether a field has had only text so far, or is declared as text."""
+        return self._types.get(name) == "str"
+
+    def _columns_of(self, rows: list[dict[str, Any]]) -> dict[str, list[Any]]:
+        """Return the values of each field, and record their types. NaN among text becomes None, also in the rows."""
+        columns = row_values.transpose(rows)
+        kinds = {name: value_types.restorable_type(values) for name, values in columns.items()}
+        for name in columns:
+            if kinds[name] == value_types.MIXED and is_text_with_nans(columns[name]):
+                clear_nans(rows, name)
+                columns[name] = row_values.field_values(rows, name)
+                kinds[name] = "str"
+        self._merge(kinds)
+        return columns
 
     def _record_types(self, columns: dict[str, list[Any]]) -> None:
         self._merge({name: value_types.restorable_type(values) for name, values in columns.items()})

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input, Job, job_from_graph
 from jobrunner.client.launch.request import LocalQuery
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.fields import as_written_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.provenance import Provenance
@@ -511,7 +511,7 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None, rules: TaskRu
 def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:
     rows: list[Mapping[object, object]] = []
     for record in records:
-        row = as_row(record)
+        row = as_written_row(record)
         if row is None:
             row = {"record": record}
         rows.append(row)

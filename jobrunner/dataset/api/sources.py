@@ -9,6 +9,7 @@ from jobrunner.connectors.database.address import refuse_sqlalchemy
 from jobrunner.connectors.database.format import Database
 from jobrunner.connectors.delta.format import Delta
 from jobrunner.connectors.iceberg.format import Iceberg
+from jobrunner.data.columns.missing_text import with_missing_text
 from jobrunner.data.formats.binary.whole_files import File, Files
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.lazy_imports import arrow_types, object_reuse, pa, value_batches
@@ -418,6 +419,8 @@ def from_items(items: Iterable[T], *, schema: SchemaLike = None) -> Dataset[T]:
     if isinstance(items, list):
         # The caller may refill the list before the job runs.
         items = items.copy()
+    # Only here can all items tell whether a field is text. A task may get none but its NaNs.
+    items = with_missing_text(check_items(items))
     return new_dataset(ReadNode(call_site("from_items"), (), Input.from_items(items)))
 
 

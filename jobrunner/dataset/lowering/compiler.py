@@ -28,6 +28,7 @@ from jobrunner.data.formats.outputs import (
     OutputFormat,
     TransactionalFormat,
     merge_rule_of,
+    part_sink,
     row_policy_of,
 )
 from jobrunner.data.formats.registry import output_format
@@ -170,7 +171,7 @@ def compile_plan(
     # A merge has shuffled the results, and mixed them with the table's rows.
     result_policy = compiler.policy_of_results(output) if rule is None else None
     for branch in branches:
-        ended = _ended(branch, sink, all_give_batches=gives_batches, infers_types=infers_types)
+        ended = _ended(branch, sink, format, all_give_batches=gives_batches, infers_types=infers_types)
         ended = msgspec.structs.replace(ended, result_policy=result_policy)
         stages.builder.write(stages.close(ended), format=format, schema=schema)
 
@@ -245,7 +246,9 @@ def _output_branches(compiler: Compiler, parts: int | None, *, in_one_task: bool
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
 
 
-def _ended(branch: Branch, sink: Sink, *, all_give_batches: bool, infers_types: bool) -> Branch:
+def _ended(branch: Branch, sink: Sink, format: OutputFormat, *, all_give_batches: bool, infers_types: bool) -> Branch:
+    if sink == "rows" and not branch.gives_batches and not part_sink(format).writes_rows():
+        return branch.then(ToOutput(prefers_pairs=True))
     if sink != "encoded":
         return branch.then(_last_operator(sink, branch, infers_types=infers_types))
     # All parts of an encoded output must have the same form.

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.fields import as_row, as_written_row
 from jobrunner.data.formats.lazy_imports import object_reuse, pa
 from jobrunner.data.formats.textual.text import WHOLE_LINE, RecordCount
 from jobrunner.dataset.operators.chain import OnBatches, Operator
@@ -27,11 +27,21 @@ _SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
 class ToOutput(Operator, frozen=True):
     """Pass the records through, after checking that the first is a row or a pair."""
 
+    prefers_pairs: bool = False  # The format cannot write rows, so a named tuple of two is a pair.
+
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return chain(islice(converted_results(row_or_pair, items), 1), items)
+        check = _checked if self.prefers_pairs else row_or_pair
+        return chain(islice(converted_results(check, items), 1), items)
 
 
 def row_or_pair(record: object) -> object:
+    # An output takes all records for rows if the first is one, and would take a named tuple of two for a pair.
+    if isinstance(record, tuple):
+        record = as_written_row(record) or record
+    return _checked(record)
+
+
+def _checked(record: object) -> object:
     if record is None:
         raise NonRetryableError(f"write: a record is None: {DROP_RECORDS}", is_bad_result=True)
     if _is_line(record) and not object_reuse.is_row(record):

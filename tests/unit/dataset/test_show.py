@@ -72,7 +72,7 @@ def test_table_in_memory_is_not_copied(capsys: pytest.CaptureFixture[str]) -> No
 
 def test_items_keep_their_classes(capsys: pytest.CaptureFixture[str]) -> None:
     jr.from_items([Point(4), Point(5)]).show(1)
-    assert capsys.readouterr().out.splitlines()[-1] == "{'x': 4}"
+    assert capsys.readouterr().out.split() == ["x", "int64", "-----", "4"]
 
 
 def test_settings_of_a_cluster_do_not_matter(capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
-from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pa_csv, pc, row_values, value_types
+from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pa_csv, pc, value_types
 from jobrunner.data.formats.outputs import (
     BadOutput,
     DataSink,
@@ -230,8 +230,7 @@ class CsvTextEncoder(RowTextEncoder):
     """A converter of rows to one column of unquoted text for each field."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
-        columns = row_values.transpose(rows)
-        self._record_types(columns)
+        columns = self._columns_of(rows)
         return {name: None if name in omitted else _text_column(name, values) for name, values in columns.items()}
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:

@@ -33,7 +33,6 @@ from jobrunner.data.formats.lazy_imports import (
     json_columns,
     np,
     pa,
-    row_values,
     value_batches,
     value_texts,
     value_types,
@@ -801,8 +800,7 @@ class JsonTextEncoder(RowTextEncoder):
     """A converter of rows to JSON lines, which it returns in a single column named WHOLE_ROW."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
-        columns = row_values.transpose(rows)
-        self._record_types(columns)
+        columns = self._columns_of(rows)
         if omitted:
             rows = [{name: value for name, value in row.items() if name not in omitted} for row in rows]
         try:

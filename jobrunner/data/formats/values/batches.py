@@ -21,6 +21,7 @@ from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
 from jobrunner.data.columns.conversion import conform, first_failure
 from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import datetime_types, type_of
+from jobrunner.data.columns.missing_text import is_text_with_nans, without_nans
 from jobrunner.data.columns.object_reuse import CopiedRecords, is_pair, is_row
 from jobrunner.data.columns.rows import (
     as_dict,
@@ -128,11 +129,15 @@ def _batches_of_columns(
         return
 
     runs: dict[str, deque[_TypeRun]] = {}
+    columns = dict(columns)
     for name, values in columns.items():
         try:
             runs[name] = deque(_split_into_runs(values, is_strict=is_strict))
         except ColumnTypeError as error:
             raise BatchConversionError(f"column {name}: {error}") from error
+        if len(runs[name]) > 1 and not is_strict and is_text_with_nans(values):
+            columns[name] = without_nans(values)
+            runs[name] = deque([_TypeRun(rows, None)])
 
     ends = {run.end for run in chain.from_iterable(runs.values())}
     for start, end in pairwise([0, *sorted(ends | {rows})]):

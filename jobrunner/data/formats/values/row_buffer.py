@@ -40,6 +40,8 @@ from jobrunner.data.columns.arrow import (
     struct_of,
 )
 from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.missing_text import clear_nans, fields_of_only_nans
+from jobrunner.data.columns.object_reuse import item_bytes
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.data.formats.outputs import BadOutput, DerivedPartitionSink, OutputFormat, RowTextEncoder, part_sink
@@ -229,6 +231,10 @@ class RowBuffer:
         while True:
             with as_bad_output():
                 chunk = list(islice(source, self._chunk_rows))
+                # The first chunk is short. If all its text is missing, the field would become one of floats.
+                if chunk and not self.records and fields_of_only_nans(chunk):
+                    fitting_rows = self._bytes_max // max(map(item_bytes, chunk))
+                    chunk += islice(source, min(_CHUNK_ROWS_MAX, fitting_rows))
             if not chunk:
                 return
             self.add_rows(chunk)
@@ -239,6 +245,8 @@ class RowBuffer:
         """Add a non-empty list of rows, which `capture_rows` has copied from the user's objects."""
         # The format may convert values in place.
         self._sink.adapt_rows(rows)
+        for name in filter(self._has_text_in, fields_of_only_nans(rows)):
+            clear_nans(rows, name)
         with as_bad_output():
             encoder = copy.copy(self._text_encoder) if self.screen else None
             try:
@@ -257,6 +265,11 @@ class RowBuffer:
             self.copies += rows
         fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
         self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
+
+    def _has_text_in(self, name: str) -> bool:
+        if self._text_encoder is not None:
+            return self._text_encoder.has_text_in(name)
+        return self._types.get(name) == "str"
 
     def _encode(self, rows: list[dict[str, Any]], text_encoder: RowTextEncoder | None) -> pa.StructArray:
         if text_encoder is None:

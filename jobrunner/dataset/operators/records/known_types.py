@@ -156,5 +156,5 @@ class ToKnownTypes(Operator, frozen=True):
     def _column(self, name: str, values: Sequence[object]) -> "pa.Array":
         # A Python value may outgrow its type, as a sum can.
         with suppress(KeyError, arrow_types.ColumnTypeError):
-            return row_values.column_of(values, self.schema.field(name).type, name)
-        return row_values.column_of(values, None, name)
+            return row_values.field_column(values, self.schema.field(name).type, name)
+        return row_values.field_column(values, None, name)
