@@ -128,10 +128,8 @@ def test_new_process_gets_the_original_directory_and_a_tracker(package):
     assert "util.spawnv_passfds(" in tracker and " import main;" in tracker
 
 
-def test_multiprocessing_has_its_reducers_and_directory():
-    """engine.shipping.loading.changed_globals, engine.runtime.temporary_files"""
-    connection = find("multiprocessing.connection:Connection")
-    assert connection in find("multiprocessing.reduction:ForkingPickler._extra_reducers")
+def test_multiprocessing_has_one_directory_for_sockets():
+    """engine.runtime.temporary_files"""
     assert "util.get_temp_dir()" in inspect.getsource(find("multiprocessing.connection:arbitrary_address"))
 
 

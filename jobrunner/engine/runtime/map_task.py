@@ -46,7 +46,7 @@ def run_map(
     code: StageFunctions,
     progress: Callable[[], None],
     tracker: OutputTracker | None,
-    after_calls: Callable[[], None],
+    after_calls: Callable[[], None] = lambda: None,
 ) -> MapResult | OutputResult:
     """Run a map attempt. `tracker` finds the new location of any upstream output that is lost.
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import cloudpickle
 
@@ -28,6 +28,8 @@ from jobrunner.engine.runtime.user_code import summary
 from jobrunner.engine.shipping.loading.changed_globals import apply_changes, pickle_changes
 from jobrunner.engine.shipping.variables import temporary_variables
 from jobrunner.support.errors import NonRetryableError
+
+_process: Any = multiprocessing.process  # Its stub lacks ORIGINAL_DIR.
 
 _FAILURE_SIGNAL = signal.SIGIO
 
@@ -51,10 +53,10 @@ class _LoadingDirectory(str):
 
 def share_job_with_children(load: Callable[[], object], code_file: str) -> None:
     """Make each new child call `load`, which must be picklable. Call this after the job's import."""
-    directory = _LoadingDirectory(multiprocessing.process.ORIGINAL_DIR or "")
+    directory = _LoadingDirectory(_process.ORIGINAL_DIR or "")
     directory.load = load
     directory.code_file = code_file
-    multiprocessing.process.ORIGINAL_DIR = directory
+    _process.ORIGINAL_DIR = directory
     signal.signal(_FAILURE_SIGNAL, lambda *_: _raise_failure_of_child(code_file))
 
     main = sys.modules["__main__"]
@@ -69,7 +71,8 @@ def share_job_with_children(load: Callable[[], object], code_file: str) -> None:
 
 def _start_child(
     load: Callable[[], object], code_file: str, parent: int, changes: bytes, lost: dict[Place, str]
-) -> str | None:
+) -> object:
+    """Load the job in a child, and return the child's own ORIGINAL_DIR, which serves its children in turn."""
     fail = partial(_fail_parent, code_file, parent)
     try:
         # The top level of a module may read a parameter's default, which is refused in a task's children.
@@ -79,7 +82,7 @@ def _start_child(
     except BaseException as error:
         traceback.print_exc()
         fail(f"cannot load the job: {summary(error)}")
-    return multiprocessing.process.ORIGINAL_DIR
+    return _process.ORIGINAL_DIR
 
 
 def _fail_parent(code_file: str, parent: int, reason: str) -> NoReturn:

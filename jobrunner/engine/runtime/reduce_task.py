@@ -61,7 +61,7 @@ def run_reduce(
     code: StageFunctions,
     progress: Callable[[], None],
     tracker: OutputTracker | None,
-    after_calls: Callable[[], None],
+    after_calls: Callable[[], None] = lambda: None,
 ) -> OutputResult | MapResult:
     """Run a reduce attempt. `tracker` finds the new location of any map output that is lost.
 

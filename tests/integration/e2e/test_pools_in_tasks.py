@@ -141,6 +141,28 @@ def test_children_that_joblib_keeps_see_later_changes_of_a_scripts_globals(clust
     assert done.stdout.split() == ["10", "14"], done.stderr
 
 
+QUEUE_IN_GLOBAL = """
+RESULTS = None
+
+def answer(results):
+    results.put(in_child("spawn", fare, 2).cents)
+
+def ride(method):
+    global RESULTS
+    context = multiprocessing.get_context(method)
+    RESULTS = context.Queue()
+    EXTRAS["tip"] = Fare(3)
+    context.Process(target=answer, args=[RESULTS]).start()
+    return RESULTS.get(timeout=60)
+"""
+
+
+@extended
+def test_child_takes_a_global_queue_and_starts_its_own_pool(cluster, tmp_path):
+    done = run_program(cluster, tmp_path, QUEUE_IN_GLOBAL + SHAPES["guard"][0], METHODS=["spawn"])
+    assert done.stdout == "243\n", done.stderr
+
+
 FAILING_IMPORT = """
 if pathlib.Path(MARKER).exists():
     raise OSError("the meter is in use")

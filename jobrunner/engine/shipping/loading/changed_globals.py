@@ -2,7 +2,7 @@
 
 import io
 from collections.abc import Callable
-from multiprocessing.reduction import ForkingPickler
+from multiprocessing.connection import Connection
 from types import FunctionType
 from typing import NoReturn
 
@@ -27,9 +27,9 @@ class _ChangePickler(CodePickler):
         return None if type(value) in ATOMS else self._shared.get(id(value))
 
     def reducer_override(self, value: object) -> object:
-        # Only multiprocessing can pass on the descriptors in its queues and pipes.
-        reduce = vars(ForkingPickler)["_extra_reducers"].get(type(value))
-        return reduce(value) if reduce else super().reducer_override(value)
+        if isinstance(value, Connection):
+            raise TypeError("the number of its descriptor would mean another file in the child")
+        return super().reducer_override(value)
 
 
 def pickle_changes() -> tuple[bytes, dict[Place, str]]:
