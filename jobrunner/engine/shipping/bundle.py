@@ -73,7 +73,7 @@ class Requirements(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     file_name: str = "requirements.txt"
 
 
-class PackageFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PackageFiles(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The content of a job's local packages. All paths, including the names of `files`, are the submitter's."""
 
     roots: dict[str, str]  # Maps each package's path, with and without symlinks resolved, to its real path.
@@ -82,6 +82,9 @@ class PackageFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     modified_ns: dict[str, int]
     left_out: list[str]  # The paths that do not ship.
     metadata: dict[str, str]  # The text of each METADATA file, by the name of its `.dist-info` directory.
+    # Like `roots`, for the directories of modules outside packages that have side files beside them.
+    directories: dict[str, str] = {}
+    side_files: dict[str, str] = {}  # The names of those files, by path.
 
 
 class Bundle(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -1,5 +1,6 @@
 """Workers run the submitted code without access to the directory that it came from."""
 
+import re
 import shutil
 import socket
 import subprocess
@@ -77,6 +78,69 @@ def test_sibling_modules_and_subpackages_ship_with_job(project: Project) -> None
         "job = Job(map=words, reduce=Sum())\n"
     )
     assert sorted(project.run(job)) == ["A\t1", "deep.py\t2"]
+
+
+def test_side_files_are_beside_a_job_file_and_its_modules(project: Project) -> None:
+    project.write("stop.txt", "the")
+    project.write("data/names.txt", "ann")
+    project.write("lookup.py", "from pathlib import Path\nNAMES = str(Path(__file__).parent / 'data/names.txt')")
+    job = (
+        "import lookup\nfrom pathlib import Path\nfrom jobrunner import Job\n"
+        "HERE = Path(__file__).resolve().parent\nAT_IMPORT = (HERE / 'stop.txt').read_text()\n"
+        "def words(line):\n"
+        "    paths = [Path(__file__).resolve().with_name('stop.txt'), HERE / 'stop.txt', Path(lookup.NAMES)]\n"
+        "    yield AT_IMPORT, ' '.join(path.read_text() for path in paths)\n"
+        "job = Job(map=words, files=['stop.txt', 'data'])\n"
+    )
+    assert project.run(job) == ["the\tthe the ann"]
+
+
+PRICES = """
+import os, sys
+from pathlib import Path
+import jobrunner as jr
+
+HERE = Path(__file__).parent
+PID_FILE = HERE / "pid"
+
+def price(line):
+    PID_FILE.write_text(str(os.getpid()))
+    # The user edits the original while the job runs.
+    (PID_FILE.parent / "rate.txt").write_text("999")
+    yield line, 2 * int((HERE / "rate.txt").read_text()) + int((HERE / "FEE.TXT".lower()).read_text())
+
+def fail(key, prices):
+    # Finished work is kept only after a failure.
+    raise ValueError(f"price={sum(prices)}")
+
+def main():
+    job = jr.Job(map=price, reduce=fail, files=["rate.txt"])
+    job.run(input="../in.txt", output="../out", cluster=sys.argv[1], resume=True)
+"""
+
+
+@pytest.mark.parametrize(
+    "start", ["main()", pytest.param("if __name__ == '__main__': main()", marks=pytest.mark.extended)]
+)
+def test_script_reads_its_side_file_as_submitted_and_resumes(project: Project, start: str) -> None:
+    """The neighbours of the side file stay the original ones, and so does a global path to a new file."""
+    project.write("prices.py", PRICES + start)
+    command = [sys.executable, "prices.py", str(project.cluster.directory)]
+
+    def run(*, rate: int, fee: int) -> tuple[int, bool]:
+        """Return the price, and whether the function was called."""
+        project.write("rate.txt", str(rate))
+        project.write("fee.txt", str(fee))
+        (pid_file := project.directory / "pid").unlink(missing_ok=True)
+        done = subprocess.run(command, cwd=project.directory, capture_output=True, text=True, timeout=60, check=False)
+        prices = re.findall(r"price=(\d+)", done.stderr)
+        assert prices, done.stderr
+        return int(prices[0]), pid_file.exists()
+
+    assert run(rate=10, fee=1) == (21, True)
+    assert run(rate=10, fee=1) == (21, False)
+    assert run(rate=20, fee=1) == (41, True)
+    assert run(rate=20, fee=5) == (45, True)
 
 
 def test_files_and_archives_are_available_to_tasks(project: Project) -> None:

@@ -449,7 +449,7 @@ class ReadObserver:
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
         """Return a file's path and version, or None if the file is ignored."""
         real = os.path.realpath(path)
-        if package_copy.roots and real.startswith(package_copy.directory):
+        if package_copy.directory and real.startswith(package_copy.directory):
             # Its path varies by run.
             return _OpenedFile(real.removeprefix(package_copy.directory), real, file_version(real), is_input=False)
         if self._is_exempt(real):

@@ -1,7 +1,7 @@
 """Import of a job's modules on a worker, from the submitted source and guarded against side effects.
 
 Tracebacks and pdb show the submitter's file names and the submitted source, even if the file has since changed.
-`__file__` is also the submitter's, unless the job has a copy of the module's package.
+`__file__` is also the submitter's, unless the job has a copy of the module's package or of files beside it.
 
 The top level runs unchanged, and `restore.py` then supplies the submitter's values. A statement that raises, for
 example because it needs the submitter's files, fails the job with the advice to use the main guard.
@@ -125,10 +125,24 @@ class PackageCopy:
     def __init__(self) -> None:
         self.directory = ""
         self.roots: dict[str, str] = {}  # Maps each package's path on the submitter to its real path there.
+        self.directories: dict[str, str] = {}  # The same for the directories with side files beside a module.
+        self.side_files_directory = ""
         self.redirected_path = ""  # An example of a path in the job's variables that was redirected to the copy.
 
     def path_of(self, submitter_path: str) -> str:
-        for root, real in self.roots.items():
+        return self._copy_below(self.roots, submitter_path)
+
+    def path_for_job(self, submitter_path: str) -> str:
+        """Like `path_of`, but also redirect side files beside a module, the module, and their directories."""
+        copy = self._copy_below(self.directories, submitter_path)
+        # Other paths in such a directory stay, so that the job can still create a file there.
+        is_found = copy != submitter_path and os.path.exists(copy)
+        if is_found and os.path.realpath(copy).startswith((self.directory, self.side_files_directory)):
+            return copy
+        return self.path_of(submitter_path)
+
+    def _copy_below(self, roots: dict[str, str], submitter_path: str) -> str:
+        for root, real in roots.items():
             if submitter_path == root or submitter_path.startswith(root + os.sep):
                 return self.directory + real + submitter_path.removeprefix(root)
         return submitter_path
@@ -187,7 +201,7 @@ class _BundleLoader(SourceFileLoader):
     """A loader for a module's submitted source. Package data files are read from disk."""
 
     def __init__(self, module: ModuleSource) -> None:
-        super().__init__(module.name, package_copy.path_of(module.file))
+        super().__init__(module.name, package_copy.path_for_job(module.file))
         self._module = module
 
     def get_data(self, path: str) -> bytes:

@@ -231,8 +231,8 @@ class _Restorer(Fingerprinter):
             return sys.argv
         submitter_path = os.fsdecode(key)
         # A path inside a shipped package maps to this worker's copy.
-        path = package_copy.path_of(submitter_path)
-        if path != submitter_path:
+        path = package_copy.path_for_job(submitter_path)
+        if package_copy.path_of(submitter_path) != submitter_path:
             package_copy.redirected_path = submitter_path
         return path if kind == "str" else Path(path)
 
@@ -363,5 +363,5 @@ def _empty_module(module: SavedModule) -> ModuleType:
     empty = sys.modules[module.name] = ModuleType(module.name)
     vars(empty).update(__package__=module.package, __builtins__=builtins)
     if module.file is not None:
-        empty.__file__ = package_copy.path_of(module.file)
+        empty.__file__ = package_copy.path_for_job(module.file)
     return empty

@@ -2,7 +2,8 @@
 
     blobs/<code hash>             the code bundle
     blobs/<code hash>.files/      side files, extracted archives, and symlinks into the previous working directory
-    blobs/<code hash>.packages/   the job's local packages, and symlinks to their neighbouring files on this host
+    blobs/<code hash>.packages/   the job's local packages, and symlinks to their neighbouring files on this host.
+                                  Also other modules that have side files beside them, with symlinks to those
 
 As in Hadoop, `.files` is the working directory of the job's processes, so `open("stop.txt")` works, even in native
 libraries. The symlinks keep other relative paths working.
@@ -45,6 +46,8 @@ def enter_packages(packages: PackageFiles, code_file: str) -> None:
     """Extract the packages next to `code_file` if necessary, and make the job's modules use that copy."""
     package_copy.directory = os.path.realpath(f"{code_file}.packages")
     package_copy.roots = packages.roots
+    package_copy.directories = packages.directories
+    package_copy.side_files_directory = os.path.realpath(f"{code_file}.files")
     _extract(package_copy.directory, partial(_write_packages, packages))
     sys.path.insert(0, os.path.join(package_copy.directory, ".metadata"))  # For importlib.metadata.
 
@@ -62,15 +65,21 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
     for name, text in packages.metadata.items():
         Path(prepare_path(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
 
+    for path, name in packages.side_files.items():
+        # A module may be a side file too.
+        with contextlib.suppress(FileExistsError):
+            os.symlink(os.path.join(package_copy.side_files_directory, name), prepare_path(path))
+
     # These files are not shipped. On another host the link dangles, so reading fails visibly.
     for path in packages.left_out:
         with contextlib.suppress(FileExistsError):
             os.symlink(path, prepare_path(path))
-    for root in set(packages.roots.values()):
-        for parent in map(str, Path(root).parents[:_LINKED_LEVELS]):
-            # Link the neighbouring files, unless the parent is itself in a shipped package or is already a link.
-            if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
-                _link_all(directory + parent, source=parent)
+    parents = {parent for root in packages.roots.values() for parent in Path(root).parents[:_LINKED_LEVELS]}
+    parents |= {parent for path in packages.side_files for parent in Path(path).parents}
+    for parent in map(str, parents):
+        # Link the neighbouring files, unless the parent is itself in a shipped package or is already a link.
+        if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
+            _link_all(directory + parent, source=parent)
     for subdirectory, _, _ in os.walk(directory):
         # Read-only, because files written here would be lost when the job ends.
         os.chmod(subdirectory, 0o500)

@@ -4,7 +4,7 @@ import logging
 import os
 import re
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from itertools import accumulate, islice
 from pathlib import Path
@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.program.sources import ModuleSource
-from jobrunner.engine.shipping.bundle import PackageFiles
+from jobrunner.engine.shipping.bundle import PackageFiles, SideFile
 from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shipping.packing.side_files import FoundFile, load_files
 from jobrunner.support.error_text import first_few
@@ -70,6 +70,40 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
         left_out=[str(path) for path in paths if str(path) not in shipped],
         metadata=metadata,
     )
+
+
+def with_side_files(
+    packages: PackageFiles | None, module_files: Iterable[str | None], names: Mapping[str, str]
+) -> PackageFiles | None:
+    """Add each module outside `packages` that may find a side file through `__file__`. `names` are by path."""
+    if not names:
+        return packages
+    extended = packages or PackageFiles(roots={}, importable={}, files=[], modified_ns={}, left_out=[], metadata={})
+    prefixes = tuple(root + os.sep for root in extended.roots)
+    outside = {path: name for path, name in names.items() if not path.startswith(prefixes)}
+
+    for file in sorted({os.path.abspath(file) for file in module_files if file and os.path.isfile(file)}):
+        module = ModuleSource("", file, Path(file).read_bytes())
+        directory = os.path.dirname(file)
+        is_skipped = Path(_package_of(module) or directory, _SKIP).exists()
+        if is_skipped or file.startswith(prefixes) or b"__file__" not in module.source:
+            continue
+
+        real = os.path.realpath(directory)
+        beside = {
+            real + path.removeprefix(spelling): name
+            for spelling in (directory, real)
+            for path, name in outside.items()
+            if path.startswith(spelling + os.sep)
+        }
+        if beside:
+            extended.directories.update({directory: real, real: real})
+            extended.side_files.update(beside)
+            # If the module were only a link, `Path(__file__).resolve()` would lead back to the original directory.
+            copy = SideFile(os.path.join(real, os.path.basename(file)), module.source)
+            extended.files.append(copy)
+            extended.modified_ns[copy.name] = os.stat(file).st_mtime_ns
+    return extended if extended.directories else packages
 
 
 def _package_of(module: ModuleSource) -> Path | None:

@@ -31,12 +31,12 @@ from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.program.reach import Reach, reach_of
 from jobrunner.engine.program.sources import ModuleSource
 from jobrunner.engine.shipping.arguments import program_name, store_arguments
-from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, StoredPickle, pack_code, pickle_code
+from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, PackageFiles, StoredPickle, pack_code, pickle_code
 from jobrunner.engine.shipping.distributions import versions_of
 from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
 from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root, local_files
-from jobrunner.engine.shipping.packing.package_files import read_packages
-from jobrunner.engine.shipping.packing.side_files import read_side_files
+from jobrunner.engine.shipping.packing.package_files import read_packages, with_side_files
+from jobrunner.engine.shipping.packing.side_files import read_side_files, side_file_names
 from jobrunner.engine.shipping.packing.snapshot import Snapshot
 from jobrunner.engine.shipping.variables import resolve_env, store_env
 from jobrunner.support.errors import SpecError
@@ -97,11 +97,14 @@ def pack_job(
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
 
-    packages = None if in_place else read_packages(modules, projects, spools)
+    packages = None
+    if not in_place:
+        module_files = [module.file for module in modules] + [module.file for module in snapshot.modules.values()]
+        packages = with_side_files(read_packages(modules, projects, spools), module_files, side_file_names(job))
     # Paths into these packages are redirected to the worker's copy, but paths that the job compares must not change.
     redirected: tuple[str, ...] = ()
     if packages and not _compares_paths(snapshot, packages.roots, given):
-        redirected = tuple(packages.roots)
+        redirected = (*packages.roots, *_uncompared_side_paths(snapshot, packages))
 
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
@@ -131,6 +134,15 @@ def _compares_paths(snapshot: Reach, directories: Iterable[str], given: Sequence
     splits = (split for split in given if isinstance(split, OpaqueSplit))
     contents = (b"".join(read_stored(split.data)) if split.is_stored else split.data for split in splits)
     return any(os.fsencode(prefix) in content for content in contents for prefix in prefixes)
+
+
+def _uncompared_side_paths(snapshot: Reach, packages: PackageFiles) -> Iterable[str]:
+    """Return the directories with side files beside a module, or only those files if the job compares other paths."""
+    # What the job is given does not count, because its input and output are usually in such a directory too.
+    for paths in (packages.directories, packages.side_files):
+        if paths and not _compares_paths(snapshot, paths, given=()):
+            return paths
+    return ()
 
 
 def _pack_with_values(

@@ -31,6 +31,12 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
     return load_files(_find_files(job), spools, "<files>", bytes_max=bytes_max)
 
 
+def side_file_names(job: JobGraph) -> dict[str, str]:
+    """Return the names of the job's files, apart from archives, by their absolute paths. Raises SpecError."""
+    found = _find_files(job) if job.files else {}
+    return {os.path.abspath(file.path): name for name, file in found.items() if file.key == "files"}
+
+
 def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
     """Load files. The smallest, up to `bytes_max` in total, go into the bundle, and the rest into a large blob."""
     by_size = sorted(files, key=lambda name: files[name].size)
