@@ -37,15 +37,22 @@ def clear_nans(rows: Sequence[dict[str, Any]], name: str) -> None:
 
 
 def with_missing_text(records: Sequence[Any]) -> Sequence[Any]:
-    """Return the records, with None for each NaN in a field of text if they are dicts. The originals do not change."""
-    if not records or type(records[0]) is not dict or set(map(type, records)) != {dict}:
+    """Return dicts or named tuples with None for each NaN in a field of text, and other records as they are."""
+    kind: Any = type(records[0]) if records else None
+    is_named_tuple = hasattr(kind, "_asdict") and issubclass(kind, tuple)
+    if not (kind is dict or is_named_tuple) or set(map(type, records)) != {kind}:
         return records
 
-    rows = records
+    read: Any = getattr if is_named_tuple else dict.get
+    first_row = records[0]._asdict() if is_named_tuple else records[0]
     # To be quick, look only at fields that may be text, and at first only at the classes of their values.
-    for name, first in records[0].items():
+    for name, first in first_row.items():
         may_be_text = first is None or type(first) is str or is_nan(first)
-        values = list(map(dict.get, records, repeat(name))) if may_be_text else []
+        values = list(map(read, records, repeat(name))) if may_be_text else []
         if float in set(map(type, values)) and is_text_with_nans(values):
-            rows = [row | {name: None} if is_nan(row.get(name)) else row for row in rows]
-    return rows
+            records = [_with_none(row, name) if is_nan(read(row, name)) else row for row in records]
+    return records
+
+
+def _with_none(row: Any, name: str) -> object:
+    return row | {name: None} if type(row) is dict else row._replace(**{name: None})

@@ -200,7 +200,7 @@ def summary_with_causes(error: BaseException) -> str:
 
 def _inner_error(error: BaseException) -> BaseException | None:
     if isinstance(error, BaseExceptionGroup):
-        return error.exceptions[0]  # type: ignore[no-any-return]
+        return error.exceptions[0]
     if error.__suppress_context__:
         return error.__cause__
 

@@ -99,6 +99,16 @@ def test_task_may_get_only_the_nans_of_items(tmp_path):
     assert items[1]["town"] is NAN
 
 
+def test_task_may_get_only_the_nans_of_named_tuples(tmp_path):
+    items = jr.from_items([Stock("nail", 3), Stock(NAN, 5)])
+    assert written(items, "csv", tmp_path, mappers=2)[1] == {"item": None, "units": 5}
+
+
+def test_nan_among_text_is_none_after_an_expression():
+    rows = in_one_task([{"town": "Graz"}, {"town": NAN}]).select("town")
+    assert rows.to_arrow(**INLINE)["town"].to_pylist() == ["Graz", None]
+
+
 def test_nan_is_none_in_declared_nested_and_batched_text():
     declared = in_one_task([{"town": NAN}], schema={"town": "string"})
     assert declared.collect(**INLINE) == [{"town": None}]

@@ -269,7 +269,7 @@ class RowBuffer:
     def _has_text_in(self, name: str) -> bool:
         if self._text_encoder is not None:
             return self._text_encoder.has_text_in(name)
-        return self._types.get(name) == "str"
+        return bool(self._types.get(name) == "str")
 
     def _encode(self, rows: list[dict[str, Any]], text_encoder: RowTextEncoder | None) -> pa.StructArray:
         if text_encoder is None:

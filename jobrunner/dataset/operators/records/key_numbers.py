@@ -18,7 +18,7 @@ def numbers_in(values: Sequence[Any], part: str) -> Iterator[KeyNumbers]:
     """Yield the parts of keys that have a float with a fraction, or a decimal that equals no float."""
     classes = set(map(type, values))
     for kind in classes:
-        members = values if len(classes) == 1 else [value for value in values if type(value) is kind]
+        members: Sequence[Any] = values if len(classes) == 1 else [value for value in values if type(value) is kind]
         if issubclass(kind, float) or kind.__name__ == "float32":
             if any(isfinite(value) and not value.is_integer() for value in members):
                 yield part, True
@@ -28,7 +28,7 @@ def numbers_in(values: Sequence[Any], part: str) -> Iterator[KeyNumbers]:
         elif issubclass(kind, tuple):
             yield from numbers_in_parts(zip_longest(*members), part)
         elif as_row(members[0]) is not None:
-            rows = members if kind is dict else list(map(as_row, members))
+            rows: Sequence[Any] = members if kind is dict else list(map(as_row, members))
             for name in rows[0]:
                 yield from numbers_in(row_values.field_values(rows, name), f"{name!r} in {part}")
 

@@ -33,7 +33,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.fields import Float32, MapDict
 from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
-from jobrunner.data.columns.rows import capture_row, column_of
+from jobrunner.data.columns.rows import capture_row, column_of, field_column
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.operators.records.float_marks import float32_paths, marked_at
 from jobrunner.dataset.operators.tables.keys import Codes, groups_of, stable_order
@@ -95,7 +95,7 @@ class MixedColumn(ABC):
 
     def output_array(self, name: str) -> pa.Array:
         """Return the values in the type that an output infers for them. Raises ColumnTypeError."""
-        return column_of(self.values(), None, name)
+        return field_column(self.values(), None, name)
 
     def with_marked_floats(self) -> "MixedColumn":
         """Return a column whose Python values are `Float32`s wherever Arrow has computed that type."""
