@@ -160,6 +160,9 @@ class FakeMasters:
                 return cluster_info(self.slots)
         raise AssertionError(f"unexpected message from a client: {message}")
 
+    async def upload_blob(self, blob, file, size):
+        self.blobs[blob.hash] = file.read()
+
     async def close(self) -> None:
         self.closed = True
 
