@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from jobrunner.engine.shipping.variables import VISIBLE_GPUS
 from jobrunner.protocol.values import Capacity
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
@@ -23,10 +24,10 @@ from jobrunner.support.system.portability import (
 
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
 
-VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 NO_GPUS = "none"
 _NAME = re.compile(r"[\w./-]+")
-_DEVICE = re.compile(r"nvidia(\d+)")
+_CUDA_NAME = re.compile(r"\d+|(GPU|MIG)-[\w./-]+")  # Unlike -1, or Slurm's NoDevFiles.
+_DEVICE = re.compile(r"nvidia\d+")
 
 
 def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: str = "/dev") -> tuple[str, ...]:
@@ -44,15 +45,18 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
         valid: list[str] = []
         # CUDA ignores everything after the first invalid name.
         for name in names:
-            if not _NAME.fullmatch(name) or name == "-1" or name in valid:
+            if name in valid or not (setting or _CUDA_NAME.fullmatch(name)):
                 break
             valid.append(name)
         return tuple(valid)
     try:
-        numbers = [int(match[1]) for name in os.listdir(devices) if (match := _DEVICE.fullmatch(name))]
+        files = [os.path.join(devices, name) for name in os.listdir(devices) if _DEVICE.fullmatch(name)]
     except OSError:
         return ()
-    return tuple(map(str, sorted(numbers)))
+    # CUDA numbers the cards that it can open from 0. A container's only card may be /dev/nvidia5, and a cgroup may deny
+    # access to the others.
+    count = sum(os.access(file, os.R_OK | os.W_OK) for file in files)
+    return tuple(map(str, range(count)))
 
 
 # Enforcement of per-attempt memory limits.

@@ -19,6 +19,7 @@ import os
 import pickle
 import signal
 import socket
+import sys
 import threading
 import time
 from collections import deque
@@ -445,7 +446,7 @@ class _FunctionProxy:
                     response: _ChildResponse | None = connection.recv()
                     self._task.progress()
                     if response is not None:
-                        return response
+                        return self._unless_broken(response)
             except EOFError, OSError:
                 time.sleep(_EXIT_POLL_S)
             # A longer gap means that we were suspended.
@@ -469,6 +470,19 @@ class _FunctionProxy:
             os.kill(os.getpid(), signal.SIGKILL)
         cause = signal_name(-status) if status < 0 else f"status {status}"
         raise _ProcessEndedError(f"ended its process with {cause}")
+
+    def _unless_broken(self, response: _ChildResponse) -> _ChildResponse:
+        """Return a response, or end a child whose CUDA context is broken and raise _ProcessEndedError."""
+        failure = response.failure
+        if failure is None or failure.cause is not EndCause.EXITED:
+            return response
+        pid, _ = self._processes.children.pop(self._key)
+        self._processes.forker.kill(pid)
+        self._processes.temporary_files.delete_files_of_call()
+        # The log must show the line, as it does for any other crash.
+        print(failure.traceback, end="", file=sys.stderr)
+        first_line, _, _ = failure.message.partition("\n")
+        raise _ProcessEndedError(f"broke its CUDA context with {first_line}")
 
     def _add_counts(self, counters: dict[str, int]) -> None:
         for name, amount in counters.items():

@@ -42,6 +42,7 @@ from jobrunner.engine.shipping import variables
 from jobrunner.engine.shipping.arguments import stored_command_line
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
+from jobrunner.engine.shipping.loading.gpus import gpus
 from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
@@ -160,6 +161,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     plan = load_plan(plan_file)
     env = variables.stored_env(plan.large_blobs)
     variables.set_variables(env)
+    gpus.are_requested = any(stage.resources.milli_gpus for stage in plan.stages)
     StorageOptions(plan.storage).dedicate_process()
     bundle = open_code(Path(code_file).read_bytes())
     python = f"{sys.version_info.major}.{sys.version_info.minor}"

@@ -35,6 +35,7 @@ from jobrunner.engine.functions.user_function import TimedCalls, UserFunction
 from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor, TracedBatch
 from jobrunner.engine.runtime.user_code import (
     IsolatedError,
+    has_broken_cuda,
     is_debugger_quit,
     original_error,
     summary,
@@ -401,7 +402,7 @@ def may_be_caused_by_record(error: BaseException) -> bool:
     if isinstance(error, IsolatedError):
         # The function ran in a child process, and its error is already classified.
         return error.is_record_error
-    if is_debugger_quit(error):
+    if is_debugger_quit(error) or has_broken_cuda(error):
         return False
     if getattr(error, "is_bad_result", False):
         return True

@@ -21,6 +21,7 @@ from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.runtime.cursor import TracedBatch, shown_record_of
+from jobrunner.engine.shipping.loading.gpus import gpus
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.error_text import shorten
 from jobrunner.support.errors import BadInput, CorruptData, NonRetryableError, RequestRefused, StorageFailed, TaskError
@@ -74,7 +75,7 @@ class FailureReport(msgspec.Struct, frozen=True):
     traceback: str
     position: RecordPosition | None = None
     record: str = ""
-    is_crash: bool = False  # The functions could not run in a child process. The masters treat this like a crash.
+    is_crash: bool = False  # The functions could not run in a child process, or have broken the CUDA context.
 
 
 class IsolatedError(Exception):
@@ -155,9 +156,14 @@ def describe_failure(error: BaseException) -> FailureReport:
         error.add_note(_NO_MODULE_HINT)
     if is_debugger_quit(error):
         error.add_note(_DEBUGGER_HINT)
-    return FailureReport(
-        cause=_cause(error), message=summary(error), traceback=user_traceback(error), position=position, record=record
-    )
+    is_crash = has_broken_cuda(error)
+    cause = EndCause.EXITED if is_crash else _cause(error)
+    return FailureReport(cause, summary(error), user_traceback(error), position, record, is_crash=is_crash)
+
+
+def has_broken_cuda(error: BaseException) -> bool:
+    """Return whether an error has left this process's GPU unusable. Only a new process helps, as after a crash."""
+    return gpus.may_be_broken_by(summary_with_causes(original_error(error)))
 
 
 def is_debugger_quit(error: BaseException) -> bool:

@@ -19,6 +19,8 @@ from jobrunner.support.ids import Hash
 
 Variables = Mapping[str, str | None]  # None means that the variable is absent.
 
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+
 # The variables in which this worker differs from the submitter, with the worker's values.
 unshared: dict[str, str | None] = {}
 

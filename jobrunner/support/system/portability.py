@@ -547,6 +547,11 @@ def has_open_output() -> bool:
     return bool(written_inodes - read_pipe_inodes)
 
 
+def has_loaded_library(name: str) -> bool:
+    """Return whether this process has mapped a shared library with such a file name. Only Linux can tell."""
+    return LINUX and f"/{name}".encode() in Path("/proc/self/maps").read_bytes()
+
+
 def initial_environment() -> dict[str, str]:
     """Return the environment that this process was started with."""
     if not LINUX:

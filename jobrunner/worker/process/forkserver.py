@@ -432,6 +432,8 @@ def _import_job(
             _restart_interpreter(restart)
         if request.has_requirements:
             _enter_environment(request.code, restart=restart, on_install=partial(agent.send, ipc.InstallationBegun()))
+        # Otherwise `torch.cuda.is_available()` would start CUDA, and each slot would have to repeat the import.
+        os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
         _limit_time(request.import_timeout_ms / 1000)
         code = load_code(request.code, request.plan)
         result = ipc.ModulesImported(portability.thread_count(), code.open_files)

@@ -232,6 +232,9 @@ class Pool:
                 logger.warning("%s: its modules %s: each slot imports them separately", server.job.owner, reason)
         server.output.drain()
         self._end_import(server.job, message)
+        # Its import may have loaded a model, whose memory on the GPU the slots need.
+        if server.state is ForkServerState.UNUSABLE:
+            server.link.finish()
 
     def _end_import(self, job: _LoadedCode, result: ipc.ModulesImported | ipc.ImportFailed) -> None:
         if isinstance(result, ipc.ImportFailed):
@@ -411,7 +414,9 @@ class Pool:
         tail = server.output.tail()
         server.close()
         if (job := server.job) is not None:
-            job.fork_server = None
+            # A replacement would be just as unusable.
+            if server.state is not ForkServerState.UNUSABLE:
+                job.fork_server = None
             needs_own_pandas = exit_.signal == OWN_IMPORT_SIGNAL and server.parent is not self._base
             if needs_own_pandas and self._job_code.get(job.owner) is job:
                 self._import_in_fork_server(job, lambda: job.log, self._base)

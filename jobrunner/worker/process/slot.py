@@ -36,6 +36,7 @@ from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, loa
 from jobrunner.engine.runtime.slow_functions import slow_function
 from jobrunner.engine.runtime.temporary_files import keep_pool_sockets_in
 from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
+from jobrunner.engine.shipping.loading.gpus import gpus
 from jobrunner.engine.shipping.loading.open_files import flush_job_buffers
 from jobrunner.engine.shipping.variables import set_variables, stored_env
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
@@ -69,7 +70,6 @@ from jobrunner.worker.process.thread_pools import limit_polars_threads, resize_t
 from jobrunner.worker.resources import (
     GRACE_S,
     MEMORY_SIGNAL,
-    VISIBLE_GPUS,
     attempt_bytes,
     memory_message,
 )
@@ -200,9 +200,7 @@ class SlotProcess:
         started = time.perf_counter()
 
         try:
-            # CUDA reads this on first use of a GPU.
-            if run.gpus:
-                os.environ[VISIBLE_GPUS] = ",".join(run.gpus)
+            gpus.assign(run.gpus)
             self._memory_bytes = run.memory_bytes
             if run.memory_bytes != self._heap_limit:
                 self._heap_limit = run.memory_bytes
@@ -270,6 +268,8 @@ class SlotProcess:
             keep_pool_sockets_in(f"{run.temporary}/pools")
             self._prepare_isolation(run, plan)
         self._plan = self._loaded_code(run.plan).plan
+        # The import, or `env=`, may have removed the variable.
+        gpus.assign(run.gpus)
         if refusal := self._check_access(start, self._plan):
             return refusal
 

@@ -63,7 +63,8 @@ def test_gpu_detection_matches_cuda(tmp_path: Path) -> None:
     for name in ("nvidia0", "nvidia10", "nvidia2", "nvidiactl", "nvidia-uvm", "sda"):
         (tmp_path / name).touch()
     devices = str(tmp_path)
-    assert find_gpus("", {}, devices) == ("0", "2", "10")
+    assert find_gpus("", {}, devices) == ("0", "1", "2")
+    assert find_gpus("", {"CUDA_VISIBLE_DEVICES": "NoDevFiles"}, devices) == ()
     assert find_gpus("", {"CUDA_VISIBLE_DEVICES": "2,GPU-3f,-1,0"}, devices) == ("2", "GPU-3f")
     assert find_gpus("", {"CUDA_VISIBLE_DEVICES": ""}, devices) == find_gpus("none", {}, devices) == ()
     assert find_gpus("7, 8", {"CUDA_VISIBLE_DEVICES": "2"}, devices) == ("7", "8")

@@ -28,6 +28,7 @@ from jobrunner.engine.program.modules import MISSING, look_up
 from jobrunner.engine.program.reach import Place, SavedModule
 from jobrunner.engine.program.sources import MAIN_ALIAS
 from jobrunner.engine.shipping.bundle import CachedFunction
+from jobrunner.engine.shipping.loading.gpus import gpus
 from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.open_files import watch_globals
 from jobrunner.engine.shipping.loading.process_settings import apply_log_levels, apply_settings, apply_variables
@@ -213,7 +214,9 @@ class _Restorer(Fingerprinter):
             if changed_groups and type(equal) is CachedFunction:
                 equal.cache_clear()
             for place in value.places:
-                self._assign(place, chosen)
+                _, name = place
+                if not gpus.keeps_imported_device(name, imported=self._look_up(place), submitted=chosen):
+                    self._assign(place, chosen)
 
     def _look_up(self, place: Place) -> Any:
         _, path = place
