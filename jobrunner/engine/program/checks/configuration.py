@@ -13,7 +13,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from types import ModuleType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jobrunner.engine.program.libraries import library_name
 from jobrunner.engine.program.reach import Reach, reach_of
@@ -113,7 +113,7 @@ def _names_in(target: ast.expr) -> list[str]:
     return [""]
 
 
-def _imported_paths(nodes: Iterable[ast.AST], namespace: Mapping[str, object]) -> dict[str, str]:
+def _imported_paths(nodes: Iterable[ast.AST], namespace: Mapping[str, Any]) -> dict[str, str]:
     """Return the full names of what a module has imported, by variable."""
     statements = (node for node in nodes if isinstance(node, ast.ImportFrom) and not node.level)
     paths = {alias.asname or alias.name: f"{node.module}.{alias.name}" for node in statements for alias in node.names}
