@@ -56,6 +56,10 @@ class Statement(msgspec.Struct, frozen=True, eq=False):
                 yield from strings
 
 
+def may_use_own_path(source: bytes) -> bool:
+    return b"__file__" in source
+
+
 def may_seed(source: bytes) -> bool:
     """Return False if a source certainly seeds no random number generator."""
     return _SEED_CALL.search(source) is not None

@@ -99,7 +99,10 @@ def _site_packages(directory: Path) -> Path:
 def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]) -> None:
     shutil.rmtree(directory, ignore_errors=True)
     print(f"installing the job's requirements into {directory}", flush=True)
-    run_uv(["venv", "--quiet", "--no-project", "--python", sys.executable, str(directory)], directory.parent, locks)
+    # The cache may be inside a project, as in CI, whose `required-version` would stop our uv.
+    no_project = ["--project", os.sep]
+    venv = ["venv", "--quiet", "--no-project", "--python", sys.executable, str(directory)]
+    run_uv([*no_project, *venv], directory.parent, locks)
 
     for package in requirements.packages:
         (directory / package.name).write_bytes(package.data)
@@ -112,7 +115,7 @@ def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]
         # On PyPI, this name is an unrelated project.
         (directory / "excluded.txt").write_text("jobrunner")
         options = ["--constraints=supported.txt", "--excludes=excluded.txt"]
-    run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
+    run_uv([*no_project, *install, *options, "--requirements", requirements.file_name], directory, locks)
 
     worker_packages = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
     # Interpreters that tasks start find the worker's packages through this file.

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 import msgspec
 
 from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.engine.program.effects import may_use_own_path
 from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.program.sources import ModuleSource
 from jobrunner.engine.shipping.bundle import PackageFiles, SideFile
@@ -86,7 +87,7 @@ def with_side_files(
         module = ModuleSource("", file, Path(file).read_bytes())
         directory = os.path.dirname(file)
         is_skipped = Path(_package_of(module) or directory, _SKIP).exists()
-        if is_skipped or file.startswith(prefixes) or b"__file__" not in module.source:
+        if is_skipped or file.startswith(prefixes) or not may_use_own_path(module.source):
             continue
 
         real = os.path.realpath(directory)

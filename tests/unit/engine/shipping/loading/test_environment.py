@@ -130,3 +130,11 @@ def test_lock_file_is_read_whichever_uv_its_project_requires(tmp_path):
     reader = RequirementsReader()
     assert reader.read(Job(map=str.split, requirements=tmp_path / "uv.lock")._graph).file_name == "pylock.toml"
     assert reader.directories == [tmp_path.resolve()]
+
+
+def test_environment_is_created_inside_a_project_that_requires_another_uv(tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[tool.uv]\nrequired-version = "==0.1.0"\n')
+    directory = tmp_path / "cache" / "environment"
+    directory.parent.mkdir()
+    environment._create(directory, Requirements(""), locks=())
+    assert (directory / "ready").exists()
