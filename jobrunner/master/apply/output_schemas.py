@@ -30,15 +30,16 @@ from jobrunner.support.spec.column_types import ONE_TYPE, describe_conflict, is_
 from jobrunner.support.spec.notes import FALLBACK_ROLE
 
 
-def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
+def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult, *, level: int) -> str:
     """Widen the schemas of the job's outputs for an attempt's parts. Return an error message if none fits, else ""."""
+    frees_sizes = level >= 3
     for file in item.files:
         output = _output_of(stage, file)
         schema = job.schemas.get(output, "")
         if file.schema and file.schema != schema:
-            merged = merge_schemas(schema, file.schema)
+            merged = merge_schemas(schema, file.schema, frees_sizes=frees_sizes)
             if merged is None:
-                return _describe_mismatch(schema, file)
+                return _describe_mismatch(schema, file, frees_sizes=frees_sizes)
             # Earlier files may lack a schema.
             job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)
             job.schemas[output] = merged
@@ -52,9 +53,9 @@ def _output_of(stage: StageRecord, file: OutputFile) -> str:
     return stage.spec.output
 
 
-def _describe_mismatch(schema: str, file: OutputFile) -> str:
+def _describe_mismatch(schema: str, file: OutputFile, *, frees_sizes: bool) -> str:
     if is_row_schema(schema) and is_row_schema(file.schema) and is_schema(schema) and is_schema(file.schema):
-        conflict = describe_conflict(json.loads(schema), json.loads(file.schema))
+        conflict = describe_conflict(json.loads(schema), json.loads(file.schema), frees_sizes=frees_sizes)
         return f"output {file.output}: {conflict} in different tasks; {ONE_TYPE}"
     return (
         f"{file.file} has keys and values of types {file.schema}, other parts {schema}: a column has one type; "

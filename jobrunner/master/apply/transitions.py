@@ -132,7 +132,7 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
             handover.copy_failed(state, job, stage, partition)
         return Verdict.LOST
 
-    if message := widen_schema(job, stage, item):
+    if message := widen_schema(job, stage, item, level=state.level):
         state.fail_job(job, JobError("schema", message, str(item.attempt.task), str(item.attempt)))
         return Verdict.GONE
 

@@ -21,6 +21,7 @@ This module is part of the masters' replicated state machine. Changing its behav
 import json
 import re
 from collections.abc import Iterable
+from functools import partial, reduce
 from itertools import accumulate
 from typing import Any
 
@@ -37,6 +38,7 @@ NO_PAIRS = '["null","null"]'
 WHOLE_ROW = "\n"
 
 DEPTH_MAX = 128  # Maximum nesting depth of a type.
+_FIXED_DEPTH_MAX = 48  # The lists inside one Arrow type, which `DEPTH_MAX` does not count.
 
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 _BRACKET = re.compile(r"[\[\]{}]")
@@ -44,10 +46,16 @@ _DEPTH_CHANGES = {"[": 1, "{": 1, "]": -1, "}": -1}
 _DECIMAL = re.compile(r"decimal -?[0-9]{1,18}")
 _ARROW_DECIMAL = re.compile(r"arrow decimal128\([0-9]{1,2}, ([0-9]{1,2})\) ")
 _ARROW_TIMESTAMP = re.compile(r"arrow timestamp\[[mn]?s(?:, tz=([^\] ]+))?\] ")
+_ARROW_LIST = re.compile(r"(?:fixed_size_|large_)?list<item: (.+?)(?: not null)?>(?:\[[0-9]+\])?")
 _INTEGERS = ("int", "uint", "bigint")
 _BY_SIZE = (("int8", "int16", "int32", "int"), ("uint8", "uint16", "uint32", "uint"), ("float16", "float32", "float"))
 _SMALL_INTEGERS = ("int8", "int16", "int32", "uint8", "uint16", "uint32")
 _WIDEST = dict.fromkeys(_SMALL_INTEGERS, "int") | dict.fromkeys(("float16", "float32"), "float")
+_BY_ARROW_NAME = {name: name for name in ("null", "bool", *_SMALL_INTEGERS)} | {
+    "int64": "int", "uint64": "uint", "halffloat": "float16", "float": "float32", "double": "float", "string": "str",
+    "large_string": "str", "binary": "bytes", "large_binary": "bytes", "date32[day]": "date", "time64[us]": "time",
+    "timestamp[us]": "datetime", "duration[us]": "timedelta",
+}  # fmt: skip
 
 ONE_TYPE = "a column must have one type: convert the values, or declare schema= on the function that returns them"
 
@@ -92,7 +100,7 @@ def _is_type(column_type: object) -> bool:
     return not column_type.startswith("decimal ") or bool(_DECIMAL.fullmatch(column_type))
 
 
-def merge_schemas(left: str, right: str) -> str | None:
+def merge_schemas(left: str, right: str, *, frees_sizes: bool = True) -> str | None:
     """Merge two JSON-encoded table schemas. Return None if they are incompatible.
 
     A row schema takes precedence over a pair schema. Tasks that reported a pair schema are rerun, and fail if they
@@ -107,7 +115,7 @@ def merge_schemas(left: str, right: str) -> str | None:
     if is_row_schema(left) != is_row_schema(right):
         return left if is_row_schema(left) else right
     if is_row_schema(left):
-        fields = merge_row_types(left_types, right_types)
+        fields = merge_row_types(left_types, right_types, frees_sizes=frees_sizes)
         if fields is None:
             return None
         return encode_schema(fields)
@@ -119,16 +127,24 @@ def merge_schemas(left: str, right: str) -> str | None:
     return encode_schema(merged)
 
 
-def merge_row_types(left: ColumnType, right: ColumnType) -> ColumnType | None:
-    """Like `merge_types`, for row types. Fields keep their order in `left`, and if possible their order in `right`."""
+def merge_row_types(left: ColumnType, right: ColumnType, *, frees_sizes: bool = True) -> ColumnType | None:
+    """Like `merge_types`, for row types. Fields keep their order in `left`, and if possible their order in `right`.
+
+    Without `frees_sizes`, as below feature level 3, a list of a fixed size merges only with its own type.
+    """
     if left == right or right == "null":
         return left
     if left == "null":
         return right
 
+    merge = partial(merge_row_types, frees_sizes=frees_sizes)
+    if frees_sizes:
+        left = _with_free_sizes(left)
+        right = _with_free_sizes(right)
+
     if isinstance(left, dict) and isinstance(right, dict):
         names = _merge_names(left, right)
-        fields = {name: merge_row_types(left.get(name, "null"), right.get(name, "null")) for name in names}
+        fields = {name: merge(left.get(name, "null"), right.get(name, "null")) for name in names}
         if None in fields.values():
             return None
         return fields
@@ -144,12 +160,27 @@ def merge_row_types(left: ColumnType, right: ColumnType) -> ColumnType | None:
         return _merge_scalars(left, right)
 
     if isinstance(left, list) and isinstance(right, list) and len(left) == len(right) == 2:
-        item = merge_row_types(left[1], right[1])
+        item = merge(left[1], right[1])
         if item is None:
             return None
         return ["list", item]
 
     return None
+
+
+def _with_free_sizes(column_type: ColumnType) -> ColumnType:
+    """Turn fixed-size lists of scalars, at any depth, into lists. Return any other type unchanged."""
+    if not isinstance(column_type, str) or not column_type.startswith("arrow fixed_size_list<"):
+        return column_type
+
+    name = shown_type(column_type)
+    depth = 0
+    while depth < _FIXED_DEPTH_MAX and (match := _ARROW_LIST.fullmatch(name)):
+        name = match[1]
+        depth += 1
+    if name not in _BY_ARROW_NAME:
+        return column_type
+    return reduce(lambda item, _: ["list", item], range(depth), _BY_ARROW_NAME[name])
 
 
 def widest_type(column_type: str) -> str:
@@ -188,13 +219,14 @@ def merge_text_types(left: dict[str, ColumnType], right: dict[str, ColumnType]) 
     return {name: _merge(left.get(name, "null"), right.get(name, "null")) or "mixed" for name in names}
 
 
-def describe_conflict(left: ColumnType, right: ColumnType, path: str = "") -> str:
+def describe_conflict(left: ColumnType, right: ColumnType, path: str = "", *, frees_sizes: bool = True) -> str:
     """Describe the field whose types prevent merging two row types. `path` is the name of the enclosing field."""
     if isinstance(left, dict) and isinstance(right, dict):
-        name = next(name for name in left if merge_row_types(left[name], right.get(name, "null")) is None)
-        return describe_conflict(left[name], right[name], f"{path}.{name}" if path else name)
+        merge = partial(merge_row_types, frees_sizes=frees_sizes)
+        name = next(name for name in left if merge(left[name], right.get(name, "null")) is None)
+        return describe_conflict(left[name], right[name], f"{path}.{name}" if path else name, frees_sizes=frees_sizes)
     if isinstance(left, list) and isinstance(right, list) and len(left) == len(right) == 2:
-        return describe_conflict(left[1], right[1], path)
+        return describe_conflict(left[1], right[1], path, frees_sizes=frees_sizes)
     return f"field {path!r} has values of type {shown_type(left)} and of type {shown_type(right)}"
 
 

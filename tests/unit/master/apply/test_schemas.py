@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.winners import winners
 from jobrunner.protocol.client import JobState
@@ -20,8 +21,8 @@ INT, FLOAT, NONE = '["str","int"]', '["str","float"]', '["null","null"]'
 class Tables(FakeCluster):
     """A cluster whose reduces each write a table with the narrowest types for their own values."""
 
-    def __init__(self, own: list[str]) -> None:
-        super().__init__()
+    def __init__(self, own: list[str], level: int = LEVEL) -> None:
+        super().__init__(level=level)
         self.own = own
         self.sealed: list[tuple[int, str]] = []  # Partition and schema, in seal order.
 
@@ -40,8 +41,8 @@ class Tables(FakeCluster):
         return OutputResult(start.attempt, start.token, [file], input_digest, {"r": 1})
 
 
-def run(own: list[str], slots: int) -> Tables:
-    cluster = Tables(own)
+def run(own: list[str], slots: int, level: int = LEVEL) -> Tables:
+    cluster = Tables(own, level)
     cluster.register(1, slots)
     cluster.submit(reduces=len(own))
     cluster.run()
@@ -111,3 +112,9 @@ def test_merged_type_covers_both_inputs(types: list[Any], merged: Any) -> None:
 def test_conflict_between_rows_of_two_tasks_names_the_field() -> None:
     error = run(['{"a":"int","b":"int"}', '{"a":"int","b":"str"}'], slots=4).state.jobs[JOB].error
     assert error is not None and "field 'b'" in error.message
+
+
+def test_lists_of_different_fixed_sizes_merge_only_from_level_3() -> None:
+    own = [f'{{"tokens":"arrow fixed_size_list<item: int32>[{size}] DATA"}}' for size in (2, 3)]
+    assert run(own, slots=2).state.jobs[JOB].schemas == {"main": '{"tokens":["list","int32"]}'}
+    assert "[2] and of type fixed_size_list<item: int32>[3]" in run(own, slots=2, level=2).state.jobs[JOB].error.message
