@@ -8,6 +8,7 @@ types           families (such as all integers) and memory layouts of Arrow type
 inference       the type of Python values
 conversion      the conversion of an array to a type
 rows            the only converter of Python values to Arrow, and the copying of a user's rows to dicts
+ndarrays        numeric arrays to columns and back, for `rows` and for batches of NumPy and pandas
 texts           columns as the text and JSON that Python gives for their values; `utc_offsets` has the zones
 metadata        the metadata of columns: extension types, Hugging Face's features and GeoParquet
 arrow           arrays from buffers and back, without pyarrow's slow imports

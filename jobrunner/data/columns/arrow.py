@@ -27,6 +27,7 @@ from jobrunner.data.columns.types import (
     has_only_scalars,
     is_float32_vector,
     is_list,
+    is_number,
     is_tensor,
     map_children,
 )
@@ -388,14 +389,15 @@ def with_typed_lists(value: Any, data_type: pa.DataType, is_wanted: Callable[[pa
 
 
 def _tensors(column: pa.Array) -> list[Any]:
+    return [tensor.copy() for tensor in stacked_tensors(column)]
+
+
+def stacked_tensors(column: pa.Array) -> np.ndarray:
+    """Like `numbers_of`, for tensors. The first axis has the rows."""
     items = column.storage.flatten()
-    if (pa.types.is_integer(items.type) or pa.types.is_floating(items.type)) and not items.null_count:
-        flat = numbers_of(items)
-    else:
-        flat = np.array(python_values(items))
+    flat = array_of_numbers(items) if is_number(items.type) and not items.null_count else np.array(python_values(items))
     axes = column.type.permutation or range(len(column.type.shape))
-    tensors = flat.reshape(len(column), *column.type.shape)
-    return [tensor.transpose(axes).copy() for tensor in tensors]
+    return flat.reshape(len(column), *column.type.shape).transpose(0, *(axis + 1 for axis in axes))
 
 
 def _numbers(column: pa.Array) -> list[Any]:
@@ -532,6 +534,11 @@ def numbers_of(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
         packed = np.frombuffer(column.buffers()[1] or b"", np.uint8)[byte:]
         return np.unpackbits(packed, count=bit + len(column), bitorder="little")[bit:]
     return stored(column, numpy_type(column.type))
+
+
+def array_of_numbers(column: pa.Array) -> np.ndarray:
+    """Like `numbers_of`, but booleans keep their type."""
+    return numbers_of(column).view(np.bool_) if pa.types.is_boolean(column.type) else numbers_of(column)
 
 
 @cache

@@ -18,6 +18,7 @@ from jobrunner.data.columns.arrow import (
     numbers_of,
     validity,
 )
+from jobrunner.data.columns.ndarrays import flat_tensors
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     LOST_CATEGORY_ORDER,
@@ -127,23 +128,8 @@ def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_sto
     if target.extension_name == "arrow.bool8" and pa.types.is_boolean(data_type):
         column = column.cast(pa.int8())
     if is_tensor(target) and is_list(data_type) and is_list(data_type.value_type):
-        column = _flat_tensors(column, target, path)
+        column = flat_tensors(column, target, path)
     return pa.ExtensionArray.from_storage(target, convert(column, target.storage_type))
-
-
-def _flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) -> pa.Array:
-    """Convert nested lists that have a tensor's shape to the tensor's storage, which is one flat list per row."""
-    axes = target.permutation or range(len(target.shape))
-    positions = np.arange(target.storage_type.list_size).reshape(target.shape).transpose(axes)
-    items = column.drop_null()
-    for length in positions.shape:
-        if not is_list(items.type) or items.null_count or np.any(numbers_of(items.value_lengths()) != length):
-            raise field_error(path, f"a value does not have the shape {positions.shape} of the declared tensor")
-        items = items.flatten()
-    order = np.arange(len(items)).reshape(-1, positions.size)[:, np.argsort(positions.ravel())]
-    flat = pa.FixedSizeListArray.from_arrays(items.take(number_column(order.ravel())), positions.size)
-    rows = np.cumsum(numbers_of(column.is_valid()), dtype=np.int64) - 1
-    return flat.take(array_of(rows, pa.int64(), validity(column)))
 
 
 def in_plain_layout(column: pa.Array) -> pa.Array:

@@ -8,16 +8,16 @@ import re
 from collections.abc import Callable, Sequence
 from datetime import datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
+from functools import partial, reduce
 from itertools import chain
 from operator import attrgetter
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import EXACT, NUMPY, NoPythonValue, decimal_column, from_numpy
 from jobrunner.data.columns.fields import MapDict
+from jobrunner.data.columns.ndarrays import as_ndarrays, axes_of_alike
 from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
 from jobrunner.support.dates import Standard
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
@@ -44,6 +44,7 @@ _ARROW_TYPES: dict[str, pa.DataType] = {
 
 # The column type of a numpy vector's items, by the name of its dtype.
 _VECTOR_ITEMS = {
+    "bool": "bool",
     **dict.fromkeys(("float16", "float32", "float64"), "float"),
     **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
 }
@@ -129,9 +130,8 @@ def _type_of_class(kind: type, values: Sequence[Any], type_of_items: _TypeOf) ->
     if kind is dict:
         return _dict_type(non_null, type_of_items)
 
-    if items := _vector_item_type(non_null):
-        return ["list", items]
-    return type_of_items(list(map(plain_value, non_null)))
+    converted = as_ndarrays(non_null)
+    return _array_type(converted) or type_of_items(list(map(plain_value, converted)))
 
 
 def _none_if_conflicting(kind: list[Any]) -> ColumnType | None:
@@ -235,21 +235,17 @@ def plain_value(value: Any) -> Any:
     except NoPythonValue as error:
         raise ColumnTypeError(str(error)) from error
 
-    raise ColumnTypeError(f"{value!r:.200} of type {type(value).__name__} has no column type")
+    is_image = hasattr(type(value), "__array_interface__") and not isinstance(value, NUMPY)
+    advice = "; make it an array with numpy.asarray()" if is_image else ""
+    raise ColumnTypeError(f"{value!r:.200} of type {type(value).__name__} has no column type{advice}")
 
 
-def _vector_item_type(values: Sequence[Any]) -> str | None:
-    """Return the item type if all non-null values are numpy vectors with the same numeric dtype.
-
-    This avoids converting each element to a Python object to find its type.
-    """
-    vectors = [value for value in values if value is not None]
-    if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
+def _array_type(values: Sequence[Any]) -> ColumnType | None:
+    """Return nested lists if the values are numeric arrays of one kind, without making an object of each number."""
+    axes = axes_of_alike(values)
+    if len(axes) != 1 or values[0].dtype.name not in _VECTOR_ITEMS:
         return None
-    dtypes = set(map(attrgetter("dtype"), vectors))
-    if len(dtypes) == 1:
-        return _VECTOR_ITEMS.get(dtypes.pop().name)
-    return None
+    return reduce(lambda item, _: ["list", item], range(axes.pop()), _VECTOR_ITEMS[values[0].dtype.name])
 
 
 _CONVERTERS_BY_BASE_CLASS: tuple[tuple[type, Callable[[Any], Any]], ...] = (

@@ -30,7 +30,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns import inference
+from jobrunner.data.columns import inference, ndarrays
 from jobrunner.data.columns.arrow import (
     PAIR_ITEM,
     Float32List,
@@ -49,6 +49,7 @@ from jobrunner.data.columns.fields import Float32, MapDict, as_written_row
 from jobrunner.data.columns.inference import UNDECODABLE_TEXT
 from jobrunner.data.columns.metadata import metadata_of, with_metadata
 from jobrunner.data.columns.missing_text import is_text_with_nans, without_nans
+from jobrunner.data.columns.ndarrays import NUMPY_SCALARS
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
@@ -91,8 +92,7 @@ _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
 _NUMBER_TYPE_NAMES = {pa.type_for_alias(name).id: name for name in _NARROW_TYPES}
 _NUMBER_TYPE_NAMES |= {pa.int64().id: "int", pa.float64().id: "float"}
-_NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")  # Booleans, integers and floats.
-_SCALARS = IMMUTABLE | _NUMPY_SCALARS
+_SCALARS = IMMUTABLE | NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _DEFAULT_DECIMAL = inference.scalar_arrow_type(f"decimal {SCALE}")
@@ -165,7 +165,7 @@ def plain_copy(value: Any) -> Any:
         return np.float32(value)
     if kind is MapDict:
         return MapDict(plain_copy(dict(value)), value.encoded_type)
-    if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
+    if kind is np.ndarray and value.dtype.type in NUMPY_SCALARS:
         if value.ndim:
             return np.array(value, value.dtype.type)
         return value[()]
@@ -189,6 +189,8 @@ def plain_copy(value: Any) -> Any:
         return plain_copy(row)
     if is_row(value):  # A pydantic RootModel.
         return plain_copy(value.model_dump())
+    if (numbers := ndarrays.as_ndarray(value)) is not value:
+        return plain_copy(numbers)
     return plain_copy(inference.plain_value(value))
 
 
@@ -344,6 +346,8 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
             column = pa.nulls(0, target or pa.null())
         elif MapDict in kinds and kinds <= {MapDict, dict}:
             column = _column_of_maps(values, _value_type(target), path)
+        elif (storage := ndarrays.tensor_storage(values, target)) is not None:
+            column = storage
         elif len(kinds) == 1:
             column = _column_of_class(kinds.pop(), values, _value_type(target), path)
         else:
@@ -429,7 +433,7 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
 
-    if kind in _NUMPY_SCALARS:
+    if kind in NUMPY_SCALARS:
         return _numbers(np.array(values, kind))
     if kind in _BUILDERS and (column := _BUILDERS[kind](values)) is not None:
         return column
@@ -464,7 +468,7 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
 
 
 def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
-    return value.ndim > 0 and value.dtype.type in _NUMPY_SCALARS
+    return value.ndim > 0 and value.dtype.type in NUMPY_SCALARS
 
 
 def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
@@ -568,7 +572,7 @@ def field_column(values: Sequence[object], target: pa.DataType | None, path: str
     try:
         return column_of(values, target, path)
     except ColumnTypeError:
-        is_declared = target is not None and family(_value_type(target)) is Family.TEXT
+        is_declared = target is not None and family(_value_type(target) or target) is Family.TEXT
         if (target is not None and not is_declared) or not is_text_with_nans(values, is_declared=is_declared):
             raise
     return column_of(without_nans(values), target, path)
@@ -620,10 +624,10 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
     if target is not None and is_list(target):
         item_type = target.value_type
 
-    # If all vectors are empty and there is a target type, their dtype is ignored.
-    if kind is np.ndarray and _are_vectors_of_one_dtype(values) and (target is None or any(map(len, values))):
-        numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
-        return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
+    # If all arrays are empty and there is a target type, their dtype is ignored.
+    are_alike = kind is np.ndarray and len(ndarrays.axes_of_alike(values)) == 1
+    if are_alike and (target is None or any(value.size for value in values)):
+        return ndarrays.nested_lists(values)
 
     if kind is tuple and target is not None and _tuples_fit_struct(values, target):
         return _tuple_column(values, target, path)
@@ -645,10 +649,6 @@ def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
         raise field_error(path, "expected months, days and nanoseconds for an interval")
     numbers = column_of(list(map(tuple, values)), parts, path)  # type: ignore[arg-type]
     return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
-
-
-def _are_vectors_of_one_dtype(arrays: Sequence[npt.NDArray[Any]]) -> bool:
-    return {(vector.dtype, vector.ndim) for vector in arrays} == {(arrays[0].dtype, 1)}
 
 
 def _tuples_fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:

@@ -114,6 +114,11 @@ def is_nested(data_type: pa.DataType) -> bool:
     return bool(is_list(data_type) or pa.types.is_struct(data_type) or pa.types.is_map(data_type))
 
 
+def is_number(data_type: pa.DataType) -> bool:
+    """Return True for the types that a numeric array of NumPy can have, which include booleans."""
+    return family(data_type) in (Family.INTEGER, Family.FLOAT, Family.BOOL)
+
+
 def is_tensor(data_type: pa.DataType) -> bool:
     return isinstance(data_type, pa.FixedShapeTensorType)
 

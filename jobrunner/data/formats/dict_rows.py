@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any, cast
 
-from jobrunner.data.formats.lazy_imports import arrow, pa
+from jobrunner.data.formats.lazy_imports import arrow, ndarrays, pa
 from jobrunner.support.errors import TaskError
 
 
@@ -24,7 +24,8 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
     columns = []
     for name, column in zip(names, batch.columns, strict=True):
         try:
-            columns.append(arrow.python_values(column))
+            convert = ndarrays.cells_of if ndarrays.is_held(column.type) else arrow.python_values
+            columns.append(convert(column))
         except arrow.NoPythonValue as error:
             raise RowConversionError(f"column {name}: {error}", is_duplicate=False) from error
     return dicts_of(names, columns)

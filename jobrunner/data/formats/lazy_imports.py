@@ -10,7 +10,7 @@ from jobrunner.support.system.imports import LazyModule, pa, pc
 
 __all__ = [
     "arrow", "arrow_types", "column_texts", "compression", "conversion", "inference", "json_columns", "known_columns",
-    "notations", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
+    "ndarrays", "notations", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
     "value_texts", "value_types",
 ]  # fmt: skip
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import pyarrow.csv as pa_csv
     import pyarrow.parquet as pq
 
-    from jobrunner.data.columns import arrow, conversion, inference, object_reuse
+    from jobrunner.data.columns import arrow, conversion, inference, ndarrays, object_reuse
     from jobrunner.data.columns import rows as row_values
     from jobrunner.data.columns import texts as column_texts
     from jobrunner.data.columns import types as arrow_types
@@ -40,6 +40,7 @@ else:
     inference = LazyModule("jobrunner.data.columns.inference")
     value_batches = LazyModule("jobrunner.data.formats.values.batches")
     json_columns = LazyModule("jobrunner.data.formats.values.json_columns")
+    ndarrays = LazyModule("jobrunner.data.columns.ndarrays")
     object_reuse = LazyModule("jobrunner.data.columns.object_reuse")
     row_values = LazyModule("jobrunner.data.columns.rows")
     value_texts = LazyModule("jobrunner.data.formats.values.text_types")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import pyarrow
 
 BatchFormat = Literal["arrow", "pandas", "polars", "numpy"]
+ARRAY_FORMATS = ("numpy", "pandas")  # Those in which a function gets lists of numbers as arrays.
 _Option = TypeVar("_Option", str, int, bool)
 
 

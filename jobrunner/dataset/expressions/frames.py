@@ -19,11 +19,21 @@ from jobrunner.data.columns.arrow import (
     python_values,
 )
 from jobrunner.data.columns.conversion import conform, conform_batch, in_plain_layout
+from jobrunner.data.columns.ndarrays import (
+    NUMPY_SCALARS,
+    as_ndarray,
+    cells_of,
+    fixed_lists,
+    flat_column,
+    has_arrays,
+    stack_of,
+)
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.torch_tensors import as_array_if_tensor
 from jobrunner.data.columns.types import (
     ColumnTypeError,
+    Family,
     contains_type,
+    family,
     is_ordered_categorical,
     is_tensor,
     plain_schema,
@@ -36,8 +46,13 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def to_batch_format(batch: pa.RecordBatch | pa.Table, batch_format: str, *, method: str = "map_batches") -> Any:
-    """Convert rows to `batch_format`. Data frames and NumPy arrays are copies, which the function may modify."""
+def to_batch_format(
+    batch: pa.RecordBatch | pa.Table, batch_format: str, *, method: str = "map_batches", is_spare: bool = False
+) -> Any:
+    """Convert rows to `batch_format`. Data frames and NumPy arrays are copies, which the function may modify.
+
+    If the batch `is_spare`, nothing else has its memory or reads it again, so arrays may be views of it.
+    """
     if batch_format == "arrow":
         return batch
 
@@ -57,7 +72,7 @@ def to_batch_format(batch: pa.RecordBatch | pa.Table, batch_format: str, *, meth
         return pl.DataFrame(table)
 
     try:
-        return {name: _to_numpy(as_array(table[name])) for name in table.column_names}
+        return {name: _to_numpy(as_array(table[name]), is_spare=is_spare) for name in table.column_names}
     except (ValueError, OverflowError) as error:
         raise NonRetryableError(f"{method}: {error}; drop() or cast() that column first") from None
 
@@ -66,11 +81,20 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
     """Convert a table as pyarrow does, but give integers with nulls a nullable dtype instead of rounding them."""
     import pandas as pd
 
+    others = table
+    for position, field in enumerate(table.schema):
+        # pyarrow would make an object of each pixel of an image.
+        if has_arrays(field.type):
+            others = others.set_column(position, field.name, pa.nulls(len(table)))
+
     try:
-        frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
+        frame = others.to_pandas(integer_object_nulls=True, use_threads=False)
         for position, column in enumerate(table.columns):
             has_objects = contains_type(column.type, is_tensor) or contains_type(column.type, pa.types.is_map)
-            if has_objects or _has_nested_times(column.type):
+            if has_arrays(column.type):
+                cells = [cells_of(chunk, _pyarrow_values) for chunk in column.chunks]
+                frame.isetitem(position, np.concatenate([np.empty(0, object), *cells]))
+            elif has_objects or _has_nested_times(column.type):
                 frame.isetitem(position, _object_array(column))
     except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
         raise NonRetryableError(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
@@ -81,15 +105,21 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
     return frame
 
 
-def _to_numpy(column: pa.Array) -> np.ndarray:
+def _to_numpy(column: pa.Array, *, is_spare: bool) -> np.ndarray:
     """Convert a column. Integers with nulls become objects, not rounded floats. Fixed-size lists become a matrix."""
     column = decoded(column)
-    if isinstance(column, pa.FixedShapeTensorArray):
-        return _object_array(column) if column.null_count else np.array(python_values(column))
+    if (stack := stack_of(column)) is not None:
+        return np.require(stack, requirements="CAW") if is_spare else stack.copy()
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
-        items = _to_numpy(column.flatten())
+        items = _to_numpy(column.flatten(), is_spare=is_spare)
         return items.reshape(len(column), column.type.list_size, *items.shape[1:])
-    if _loses_values(column) or _has_nested_times(column.type):
+    return cells_of(column, _pyarrow_values) if has_arrays(column.type) else _pyarrow_values(column)
+
+
+def _pyarrow_values(column: pa.Array) -> np.ndarray:
+    """Convert a column as pyarrow does, unless that loses something, or imports pandas for plain objects."""
+    are_objects = is_tensor(column.type) or family(column.type) in (Family.TEXT, Family.BYTES, Family.NULL)
+    if are_objects or _loses_values(column) or _has_nested_times(column.type):
         return _object_array(column)
     array: np.ndarray = column.to_numpy(zero_copy_only=False, writable=True)
     return array
@@ -225,12 +255,13 @@ def _batch_of_arrays(arrays: Mapping[object, object], types: Mapping[str, pa.Dat
 
 
 def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.Array:
-    values = as_array_if_tensor(values)
+    values = as_ndarray(values)
     if isinstance(values, pa.Array):
         return values
     if isinstance(values, np.ndarray) and values.ndim > 1:
-        items = _column(name, values.reshape(-1, *values.shape[2:]))
-        return pa.FixedSizeListArray.from_arrays(items, values.shape[1])
+        return fixed_lists(_column(name, values.reshape(-1)), values.shape)
+    if type(values) is np.ndarray and values.ndim == 1 and values.dtype.type in NUMPY_SCALARS:
+        return flat_column(values)  # `pa.array` would import pandas.
     if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":  # Primitive dtypes.
         column = pa.array(values)
         if isinstance(column.type, pa.TimestampType) and isinstance(target, pa.TimestampType):

@@ -33,6 +33,7 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.dataset.expressions.arguments import ARRAY_FORMATS
 from jobrunner.dataset.expressions.tree import bindings_in
 from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.lowering.equal_stages import with_equal_stages_merged
@@ -51,6 +52,7 @@ from jobrunner.dataset.operators.checks import (
     RecordCounter,
     RecordFindings,
 )
+from jobrunner.dataset.operators.functions import RecordsToBatches
 from jobrunner.dataset.operators.materialized import EncodeBatches, EncodeRecords, StoreFields
 from jobrunner.dataset.operators.output import BatchesToCount, BatchesToOutput, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.operators.records.columns import ChunksToOutput, JsonToOutput
@@ -419,7 +421,8 @@ class Compiler:
         continues_inputs = not isinstance(node, nodes.MapGroupsNode) or len(node.functions) > 1
         if continues_inputs and not is_before_limit:
             for source in node.inputs:
-                inputs = [self.stages.for_resources(branch, input_resources) for branch in self._branches_of(source)]
+                branches = [self._with_batches_for_gpu(node, branch) for branch in self._branches_of(source)]
+                inputs = [self.stages.for_resources(branch, input_resources) for branch in branches]
                 self._set_branches(source, inputs)
         self._compile(node)
         with_resources = [
@@ -427,6 +430,16 @@ class Compiler:
             for branch in self._branches_of(node)
         ]
         self._set_branches(node, with_resources)
+
+    def _with_batches_for_gpu(self, node: Node, branch: Branch) -> Branch:
+        """Convert records in the stage before a model, because its GPU waits for all that its own process does."""
+        # A batch of one record would no longer know its file.
+        if not (isinstance(node, nodes.MapNode) and node.resources.milli_gpus and (node.batch_size or 0) > 1):
+            return branch
+        if branch.gives_batches or branch.resources in ((), (node.resources,)):
+            return branch
+        unmarked = self._record_planner.types.unmarked(node.inputs[0], branch)
+        return unmarked.then(RecordsToBatches(None, holds_arrays=node.batch_format in ARRAY_FORMATS))
 
     def _compile(self, node: Node) -> None:
         if isinstance(node, nodes.ReadNode):

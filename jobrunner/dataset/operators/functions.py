@@ -16,7 +16,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.dataset.expressions.arguments import BatchFormat
-from jobrunner.dataset.operators.chain import Application, ToTypedRows, slices_of
+from jobrunner.dataset.operators.chain import Application, Operator, ToTypedRows, slices_of
 from jobrunner.dataset.operators.fields import blame
 from jobrunner.dataset.operators.origins import task_cursor, with_joined_origins
 from jobrunner.dataset.operators.records.copies import BATCH_RECORDS, copied_lists
@@ -250,6 +250,40 @@ class FlatMap(Apply, frozen=True):
                 raise
 
 
+class RecordsToBatches(Operator, frozen=True):
+    """Convert records for `MapBatches`, which must be the next operator that looks into them."""
+
+    batch_size: int | None
+    holds_arrays: bool  # See `batches_of`.
+    starts_small: bool = False
+
+    gives = "batches"
+
+    def run(self, items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
+        marks: list[CursorMark] = []
+
+        def marked_records() -> Iterator[object]:
+            mark = task_cursor().mark
+            for record in items:
+                current = mark()
+                # Without a record, the cursor knows only the batch from which this one derives.
+                marks.append(
+                    CursorMark() if current.record is msgspec.UNSET else CursorMark(current.source, current.index)
+                )
+                yield record
+
+        first_size = 1 if self.starts_small else BATCH_RECORDS
+        for copies in copied_lists(marked_records(), self.batch_size, first_size=first_size):
+            try:
+                batches = list(value_batches.batches_of(copies.records(), holds_arrays=self.holds_arrays))
+            except value_batches.BatchConversionError as error:
+                reason = error.fields.get("reason")
+                problem = f"{reason}; convert the records to rows with map() first" if reason else error.message
+                raise NonRetryableError(f"map_batches: {problem}") from error
+            yield from with_joined_origins(batches, marks.copy(), range(len(marks)))
+            marks.clear()
+
+
 class MapBatches(Apply, frozen=True):
     """Call a function on batches of `batch_size` rows. If that is None, incoming batches keep their size."""
 
@@ -257,7 +291,9 @@ class MapBatches(Apply, frozen=True):
     batch_format: BatchFormat = "arrow"
     result_schema: "pa.Schema | None" = None
     starts_small: bool = False
+    gives_arrays: bool = False  # For NumPy and pandas. `resume` tells by it that 0.2.0 gave the function other values.
 
+    added_fields: ClassVar = ("gives_arrays",)  # See engine/program/first_format.py.
     method = "map_batches"
     takes = "batches"
     gives = "batches"
@@ -267,9 +303,10 @@ class MapBatches(Apply, frozen=True):
         from jobrunner.dataset.operators.tables.batches import GrowingSlices, full_batches
 
         if item_form != "batches":
-            batches = self._records_to_batches(super().input_from(items, item_form))
+            converter = RecordsToBatches(self.batch_size, self.gives_arrays, self.starts_small)
+            batches = converter.run(super().input_from(items, item_form))
         elif self.batch_size:
-            batches = full_batches(items, self.batch_size)
+            batches = full_batches(items, self.batch_size, as_copies=self._gives_batches_away)
         elif self.starts_small:
             batches = GrowingSlices().slices(items)
         else:
@@ -284,32 +321,13 @@ class MapBatches(Apply, frozen=True):
     def argument_for(self, item: TracedBatch) -> object:
         from jobrunner.dataset.expressions.frames import to_batch_format
 
-        return to_batch_format(item.rows, self.batch_format)
+        return to_batch_format(item.rows, self.batch_format, is_spare=self._gives_batches_away)
 
-    def _records_to_batches(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        marks: list[CursorMark] = []
-
-        def marked_records() -> Iterator[object]:
-            mark = task_cursor().mark
-            for record in records:
-                current = mark()
-                # Without a record, the cursor knows only the batch from which this one derives.
-                marks.append(
-                    CursorMark() if current.record is msgspec.UNSET else CursorMark(current.source, current.index)
-                )
-                yield record
-
-        first_size = 1 if self.starts_small else BATCH_RECORDS
-        for copies in copied_lists(marked_records(), self.batch_size, first_size=first_size):
-            try:
-                batches = list(value_batches.batches_of(copies.records()))
-            except value_batches.BatchConversionError as error:
-                reason = error.fields.get("reason", error.message)
-                raise NonRetryableError(
-                    f"map_batches: {reason}; convert the records to rows with map() first"
-                ) from error
-            yield from with_joined_origins(batches, marks.copy(), range(len(marks)))
-            marks.clear()
+    @property
+    def _gives_batches_away(self) -> bool:
+        """Whether the function's arrays are the memory of the batch itself. A second call would need it unchanged."""
+        is_called_once = self.policy is None or self.policy.is_default
+        return self.batch_format == "numpy" and bool(self.batch_size) and is_called_once
 
     def apply(self, call: Callable[..., object], items: Iterator[TracedBatch]) -> Iterator["pa.RecordBatch"]:
         for batch in items:

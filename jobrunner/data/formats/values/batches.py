@@ -22,6 +22,7 @@ from jobrunner.data.columns.conversion import conform, first_failure
 from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import datetime_types, type_of
 from jobrunner.data.columns.missing_text import is_text_with_nans, without_nans
+from jobrunner.data.columns.ndarrays import as_ndarrays, axes_of_alike, held_arrays
 from jobrunner.data.columns.object_reuse import CopiedRecords, is_pair, is_row
 from jobrunner.data.columns.rows import (
     as_dict,
@@ -92,14 +93,16 @@ def _struct_of_used(fields: Mapping[str, Sequence[object]], rows: int, schema: p
     return conform(struct_of_fields(used, rows, row_type, ""), row_type)
 
 
-def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[pa.RecordBatch]:
+def batches_of(
+    records: Sequence[Any], *, is_strict: bool = False, holds_arrays: bool = False
+) -> Iterator[pa.RecordBatch]:
     """Yield the records as non-empty record batches, in order. Raises BatchConversionError.
 
     Rows produce one column per field, with null for missing ones. (key, value) pairs produce the columns `key` and
     `value`, strings the column `line`, and bytes the column `record`.
 
     A value that no Arrow type represents exactly, such as [1, 2.5] or a UUID, is coerced as output rows would be.
-    With `is_strict`, it is refused.
+    With `is_strict`, it is refused. With `holds_arrays`, arrays become `held_arrays` instead of nested lists.
     """
     classes = set(map(type, records))
     if classes <= {dict}:
@@ -117,11 +120,11 @@ def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[p
         other = next(record for record in records if not is_row(record))
         reason = f"{other!r:.200} has no columns"
         raise BatchConversionError(f"{reason}: read it with a function that is not marked @batch", reason=reason)
-    return _batches_of_columns(columns, len(records), is_strict=is_strict)
+    return _batches_of_columns(columns, len(records), is_strict=is_strict, holds_arrays=holds_arrays)
 
 
 def _batches_of_columns(
-    columns: Mapping[str, Sequence[object]], rows: int, *, is_strict: bool
+    columns: Mapping[str, Sequence[object]], rows: int, *, is_strict: bool, holds_arrays: bool
 ) -> Iterator[pa.RecordBatch]:
     """Yield non-empty record batches, in order, from columns of `rows` values each. Raises BatchConversionError."""
     if not columns and rows:
@@ -129,8 +132,12 @@ def _batches_of_columns(
         return
 
     runs: dict[str, deque[_TypeRun]] = {}
-    columns = dict(columns)
+    columns = {name: as_ndarrays(values) for name, values in columns.items()}
     for name, values in columns.items():
+        # Held arrays may differ in their numbers of axes, as grey and coloured images do.
+        if holds_arrays and axes_of_alike(values):
+            runs[name] = deque([_TypeRun(rows, None)])
+            continue
         try:
             runs[name] = deque(_split_into_runs(values, is_strict=is_strict))
         except ColumnTypeError as error:
@@ -147,7 +154,8 @@ def _batches_of_columns(
             if end - start < rows:
                 values = values[start:end]
             try:
-                arrays.append(column_of(values, run.type, name))
+                is_held = holds_arrays and axes_of_alike(values)
+                arrays.append(held_arrays(values) if is_held else column_of(values, run.type, name))
             except ColumnTypeError as error:
                 raise BatchConversionError(str(error)) from error
             if run.end == end:

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
 _BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
+_MODEL_BATCH_BYTES = 3 << 29  # 1.5 GiB, which Arrow's offsets of 32 bits still reach.
 
 # The size is estimated from one record in this many. It is odd, in case large and small records alternate.
 _SIZE_SAMPLE_INTERVAL = 31
@@ -30,6 +31,13 @@ class RecordBuffer(Protocol):
 
 
 _Buffer = TypeVar("_Buffer", bound=RecordBuffer)
+
+
+def sized_batch_bytes() -> int:
+    """Return the size at which a batch ends before it has the rows that were asked for. A GPU needs full batches."""
+    context = task()
+    has_gpu = context.plan.stage(context.stage).resources.milli_gpus
+    return _MODEL_BATCH_BYTES if has_gpu else 2 * context.buffer_bytes
 
 
 def copied_lists(
@@ -51,7 +59,7 @@ def filled_buffers(
     first_size: int = BATCH_RECORDS,
 ) -> Iterator[_Buffer]:
     """Like `copied_lists`, for any kind of buffer."""
-    bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
+    bytes_max = sized_batch_bytes() if size else _BATCH_BYTES
     length = size or first_size
     while True:
         copies = new_buffer()

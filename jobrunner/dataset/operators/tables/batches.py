@@ -21,8 +21,8 @@ from jobrunner.data.columns.arrow import (
     integers_of,
     pieces,
 )
-from jobrunner.data.columns.conversion import as_list, conform
-from jobrunner.data.columns.types import contains_type, without_dictionaries
+from jobrunner.data.columns.conversion import as_list, conform, conform_batch
+from jobrunner.data.columns.types import NoCommonType, contains_type, wider_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.operators.origins import (
     derived,
@@ -31,6 +31,7 @@ from jobrunner.dataset.operators.origins import (
     with_joined_origins,
     yield_buffered,
 )
+from jobrunner.dataset.operators.records.copies import sized_batch_bytes
 from jobrunner.dataset.operators.tables.packing import PACKED_PREFIX, in_common_type
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.runtime.cursor import CursorMark
@@ -218,8 +219,11 @@ def _cut_to_size(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[
             yield batch[piece], int(sizes[piece].sum())
 
 
-def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.RecordBatch]:
-    """Regroup rows into batches of `size` rows. The last batch, or a batch of very large rows, may have fewer."""
+def full_batches(batches: Iterable[pa.RecordBatch], size: int, *, as_copies: bool = False) -> Iterator[pa.RecordBatch]:
+    """Regroup rows into batches of `size` rows. The last batch, or a batch of very large rows, may have fewer.
+
+    With `as_copies`, no result shares its memory with the input.
+    """
     buffered: list[pa.RecordBatch] = []
     marks: list[CursorMark] = []
     buffered_rows = buffered_bytes = 0
@@ -228,16 +232,19 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
         start = 0
         while start < len(batch):
             length = min(size - buffered_rows, len(batch) - start)
+            piece = batch.slice(start, length)
             if length == size:
-                yield from slice_with_origin(batch, start, length)
+                yield from derived(copy_if_table(piece) if as_copies else piece, batch, range(start, start + length))
             else:
-                buffered.append(copy_if_table(batch.slice(start, length)))
+                # A small slice would keep all the buffers of its parent alive.
+                is_small = piece.get_total_buffer_size() > 2 * batch_bytes(piece)
+                buffered.append(copy_if_table(piece) if is_small else piece)
                 marks.append(mark_of_row(batch, start))
                 buffered_rows += length
                 buffered_bytes += batch_bytes(buffered[-1])
             start += length
 
-            if buffered_rows == size or buffered_bytes >= 2 * task().buffer_bytes:
+            if buffered_rows == size or buffered_bytes >= sized_batch_bytes():
                 yield from _concatenate_if_compatible(buffered, marks)
                 buffered = []
                 marks = []
@@ -248,18 +255,26 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
 
 
 def _concatenate_if_compatible(batches: list[pa.RecordBatch], marks: list[CursorMark]) -> Iterator[pa.RecordBatch]:
-    if all(batch.schema == batches[0].schema for batch in batches):
-        combined = [concatenated(batches)]
-    else:
-        # Batches from a function may differ, because a column of only None has the null type.
-        try:
-            tables = [pa.Table.from_batches([batch]) for batch in batches]
-            combined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()
-        except pa.ArrowException:
-            combined = batches
+    combined = [concatenated(run) if len(run) > 1 else copy_if_table(run[0]) for run in _runs_of_one_type(batches)]
     starts = list(accumulate(map(len, batches), initial=0))
     for batch in with_joined_origins(combined, marks, starts):
         yield from yield_buffered(batch)
+
+
+def _runs_of_one_type(batches: list[pa.RecordBatch]) -> Iterator[list[pa.RecordBatch]]:
+    """Convert consecutive batches to one schema, for as long as that changes no value.
+
+    Batches from a function may differ: a column of only None has the null type, and each matrix has its own width.
+    """
+    runs = [([batches[0]], pa.struct(batches[0].schema))]
+    for batch in batches[1:]:
+        run, run_type = runs[-1]
+        try:
+            runs[-1] = run, wider_type(run_type, pa.struct(batch.schema), is_exact=True)
+            run.append(batch)
+        except NoCommonType:
+            runs.append(([batch], pa.struct(batch.schema)))
+    return ([conform_batch(batch, pa.schema(run_type)) for batch in run] for run, run_type in runs)
 
 
 class GrowingSlices:
