@@ -34,6 +34,7 @@ from jobrunner.consensus.core.quorums import quorums_of
 from jobrunner.data.storage.record_files import read_record_part
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
+from jobrunner.protocol.client import SMALL_BLOB_BYTES
 from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.rpc.transfer import (
@@ -405,7 +406,8 @@ class LargeBlobs:
     def _prepare_directory(self, directory: str, size: int, pending_bytes: int) -> None:
         """Create a job's directory. Raises RequestRefused if the pending blobs could make the log run out of space."""
         needed_bytes = pending_bytes + min(max(size, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
-        if size and (free_bytes := shutil.disk_usage(self._config.directory).free) < needed_bytes:
+        # Nearly every job has a tiny blob with its arguments, which takes no more space than its entry in the log.
+        if size > SMALL_BLOB_BYTES and (free_bytes := shutil.disk_usage(self._config.directory).free) < needed_bytes:
             space = f"{self._config.directory} has {free_bytes >> 20} MiB free"
             raise RequestRefused(
                 f"{space}, but the job's data and the log need {needed_bytes >> 20} MiB", status=_NO_SPACE

@@ -18,6 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.consensus.core.messages import Member
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.service.large_blobs import ORPHAN_S, LargeBlobs
 from jobrunner.protocol.client import LargeBlob
@@ -228,6 +229,19 @@ async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
     await stranger.close()
 
     assert not [path for path in masters.home.rglob("*") if path.is_file()]
+
+
+def test_tiny_blob_needs_no_reserve_of_disk_space(tmp_path, monkeypatch):
+    """Otherwise no program with arguments could run a job on a nearly full disk."""
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10 << 20))
+    data = b"--dry-run"
+
+    async def main():
+        async with started(tmp_path, LIMITED) as masters:
+            await masters.client.upload_blob(BlobId(BLOB.job, blob_hash(data)), io.BytesIO(data), len(data))
+            assert data in [path.read_bytes() for path in masters.home.rglob("*") if path.is_file()]
+
+    run(main)
 
 
 def test_upload_needs_only_a_commit_quorum(tmp_path: Path) -> None:
