@@ -232,11 +232,24 @@ def _dictionary_columns(batch: pa.RecordBatch | None) -> list[str] | bool:
 
     The Parquet writer abandons a useless dictionary only once it is large, and starts a new one in each row group.
     """
-    if batch is None or len(batch) < _SAMPLE_ROWS:
+    if batch is None:
         return True
-    sample = batch.slice(0, _SAMPLE_ROWS)
-    distinct_columns = {name for name in sample.schema.names if _is_mostly_distinct(sample.column(name))}
-    return [leaf.path for leaf in leaf_columns(batch.schema) if leaf.path not in distinct_columns]
+    samples = [sample for column in batch.columns for sample in _leaf_samples(column)]
+    are_distinct = list(map(_is_mostly_distinct, samples))
+    if not any(are_distinct):
+        return True
+    leaves = zip(leaf_columns(batch.schema), are_distinct, strict=True)
+    return [leaf.path for leaf, is_distinct in leaves if not is_distinct]
+
+
+def _leaf_samples(column: pa.Array) -> list[pa.Array]:
+    """Return the first values of each column that Parquet makes of an array, such as the numbers in its lists."""
+    sample = column.slice(0, _SAMPLE_ROWS)
+    if isinstance(sample, pa.ExtensionArray):
+        return _leaf_samples(sample.storage)
+    if not arrow_types.is_nested(sample.type):
+        return [sample]
+    return [leaf for child in conversion.child_arrays(sample) for leaf in _leaf_samples(child)]
 
 
 def leaf_columns(schema: pa.Schema) -> pq.ParquetSchema:
@@ -246,7 +259,7 @@ def leaf_columns(schema: pa.Schema) -> pq.ParquetSchema:
 
 
 def _is_mostly_distinct(column: pa.Array) -> bool:
-    if column.type.num_fields or isinstance(column.type, pa.DictionaryType | pa.BaseExtensionType):
+    if len(column) < _SAMPLE_ROWS or column.type.num_fields or isinstance(column.type, pa.DictionaryType):
         return False
     try:
         return len(column.unique()) > _DISTINCT_FRACTION_MAX * len(column)
