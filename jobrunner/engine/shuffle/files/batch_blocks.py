@@ -32,6 +32,7 @@ _DECODED_BYTES_MAX = 1 << 22
 
 # An IPC message starts with a marker and the length of its metadata, of 4 bytes each. A prefix alone ends a stream.
 _MESSAGE_PREFIX_BYTES = 8
+_ALIGNMENT = 8
 
 _EXTENSION_KEY = b"ARROW:extension:name"
 
@@ -185,6 +186,12 @@ def _decode_layouts(schemas: bytes) -> list[_BatchLayout]:
 
 
 def _decode(frames: list[Frame], layout: _BatchLayout) -> list[pa.RecordBatch]:
+    if not layout.is_flat and len(frames) == 1 and not frames[0].header.codec:
+        body = pa.py_buffer(frames[0].stored)
+        message = pa.ipc.read_message(body)
+        # Without dictionaries, which would come first, the batch can be a view. Kernels need aligned numbers.
+        if message.type == "record batch" and body.address % _ALIGNMENT == 0:
+            return [pa.ipc.read_record_batch(message, layout.schema)]
     if not layout.is_flat:
         stream = pa.py_buffer(b"".join([layout.message, *(frame.body() for frame in frames)]))
         return join_batches(list(open_ipc_stream(stream)))
