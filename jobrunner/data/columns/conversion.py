@@ -18,7 +18,7 @@ from jobrunner.data.columns.arrow import (
     numbers_of,
     validity,
 )
-from jobrunner.data.columns.ndarrays import flat_tensors
+from jobrunner.data.columns.ndarrays import flat_tensors, tensor_lists
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     LOST_CATEGORY_ORDER,
@@ -117,6 +117,8 @@ def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_sto
     if pa.types.is_run_end_encoded(target):
         return pc.run_end_encode(convert(column, target.value_type), run_end_type=target.run_end_type)
 
+    if is_tensor(data_type) and is_list(target) and not is_stored:
+        return convert(tensor_lists(column), target)
     if isinstance(data_type, pa.BaseExtensionType):
         if not is_stored:
             raise _type_mismatch_error(column, target, path)

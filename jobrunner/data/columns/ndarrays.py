@@ -119,6 +119,16 @@ def tensor_storage(arrays: Sequence[Any], target: Any) -> pa.Array | None:
     return fixed_lists(_joined_numbers(arrays), (len(arrays), arrays[0].size)) if fits else None
 
 
+def tensor_lists(column: pa.Array) -> pa.Array:
+    """Convert tensors to lists of fixed sizes, with a level for each axis."""
+    tensors = column.drop_null()
+    items = tensors.storage.flatten()
+    if column.type.permutation:
+        positions = np.arange(len(items)).reshape(len(tensors), *column.type.shape)
+        items = items.take(number_column(positions.transpose(0, *np.add(column.type.permutation, 1)).ravel()))
+    return _with_nulls_of(column, fixed_lists(items, (len(tensors), *tensor_shape(column.type))))
+
+
 def flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) -> pa.Array:
     """Convert nested lists that have a tensor's shape to one flat list for each row. Raises ColumnTypeError."""
     shape = tensor_shape(target)

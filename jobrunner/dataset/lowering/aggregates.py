@@ -8,6 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from jobrunner.data.columns.types import is_tensor
 from jobrunner.dataset.expressions.arguments import parse_type
 from jobrunner.dataset.expressions.tree import Column, Expression, FunctionCall, struct
 from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions
@@ -59,7 +60,11 @@ class AggregatePlanner(OperationPlanner):
 
         # The result of a key function need not have an Arrow type, nor need the states of a fold without a kernel.
         assert isinstance(node, nodes.AggregateNode), node
-        if node.key.function is None and all(map(kernel_for, node.reducers.values())):
+        types = self._plan.row_schemas[node].types
+        adds_tensors = any(
+            reducer.adds_values and is_tensor(types.get(name)) for name, reducer in node.reducers.items()
+        )
+        if node.key.function is None and all(map(kernel_for, node.reducers.values())) and not adds_tensors:
             return partial(self._aggregate, node, is_ordered=is_ordered)
         return None
 

@@ -166,8 +166,12 @@ def window_type(window: WindowCall, reducer: Aggregate | None, schema: RowSchema
     if window.name == "shift":
         return type_of(window.arguments[0], schema)
     if window.name == "cum_sum":
-        return reduced_type(str(window), reducers.Sum(window.arguments[0]), schema)
-    return pa.int64() if reducer is None else reduced_type(str(window), reducer, schema)
+        reducer = reducers.Sum(window.arguments[0])
+    if reducer is None:
+        return pa.int64()
+    if reducer.adds_values and arrow_types.is_tensor(type_of(reducer.field, schema)):
+        raise SpecError(f"{window} cannot add tensors; use aggregate(), and join() its result")
+    return reduced_type(str(window), reducer, schema)
 
 
 def reduced_type(shown: str, reducer: Aggregate, schema: RowSchema) -> pa.DataType | None:

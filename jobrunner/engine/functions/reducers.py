@@ -154,6 +154,13 @@ def _check_numbers(reducer: Aggregate, value_type: "pa.DataType", *, allows_bool
     raise TypeError(f"needs numbers, and cannot take values of the type {value_type}; cast() it")
 
 
+def _tensor_result_type(reducer: Aggregate, tensor: "pa.FixedShapeTensorType") -> "pa.DataType":
+    """Return the type of a result that is computed for each element."""
+    return pa.fixed_shape_tensor(
+        reducer.result_type_for(tensor.value_type), tensor.shape, tensor.dim_names, tensor.permutation
+    )
+
+
 def _as_addend(value: Any) -> Any:
     """Return a value as an initial sum, in a type whose sums neither wrap around nor lose precision."""
     if type(value) is float or type(value) is int:
@@ -336,6 +343,8 @@ class Sum(WindowReducer):
         value_type = arrow_types.value_type(value_type)
         if pa.types.is_null(value_type) or pa.types.is_duration(value_type):
             return value_type
+        if arrow_types.is_tensor(value_type):
+            return _tensor_result_type(self, value_type)
 
         _check_numbers(self, value_type)
         if pa.types.is_floating(value_type):
@@ -545,6 +554,8 @@ class Mean(WindowReducer):
             return value_type
         if pa.types.is_duration(value_type):
             return pa.duration("us")
+        if arrow_types.is_tensor(value_type):
+            return _tensor_result_type(self, value_type)
         _check_numbers(self, value_type)
         return pa.float64()
 

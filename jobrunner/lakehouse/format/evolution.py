@@ -7,11 +7,12 @@ A layout is a table's schema and partitioning. Its `kept_columns`, such as parti
 the committing worker derive the layout independently. They agree because the masters unify the row types of all files.
 """
 
+from functools import reduce
 from itertools import count
 
 import pyarrow as pa
 
-from jobrunner.data.columns.types import children
+from jobrunner.data.columns.types import children, is_tensor
 from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.lakehouse.format.schemas import (
     assign_ids,
@@ -42,6 +43,9 @@ def with_stored_types(schema: pa.Schema, sink: TableSink) -> pa.Schema:
     """Convert a schema to the types that the table format stores. Unsupported types are left unchanged."""
 
     def transform(field: pa.Field) -> pa.Field:
+        if is_tensor(field.type):
+            lists = reduce(lambda item, _: pa.list_(item), field.type.shape, field.type.value_type)
+            return map_fields(field.with_type(lists), transform)
         return pa.field(field.name, sink.stored_type(field.type), field.nullable)
 
     return pa.schema([map_fields(field, transform) for field in schema])

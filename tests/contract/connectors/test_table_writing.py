@@ -68,6 +68,17 @@ def test_types_survive_creating_and_appending(lake: Lake) -> None:
     lake.assert_clean()
 
 
+@pytest.mark.parametrize("permutation", [None, [1, 0]])
+def test_declared_tensors_are_stored_as_nested_lists(lake: Lake, permutation: list[int] | None) -> None:
+    schema = {"n": pa.int64(), "image": pa.fixed_shape_tensor(pa.uint8(), [2, 3], permutation=permutation)}
+    image = np.arange(6, dtype=np.uint8).reshape(2, 3).transpose(permutation or [0, 1])
+    rows = jr.from_items([{"n": 1, "image": image}, {"n": 2, "image": None}]).map(dict, schema=schema)
+    rows.write(lake.name, format=lake.format(), inline=True)
+    rows.write(lake.name, format=lake.format(mode="append"), inline=True)
+    lake.write(rows.to_arrow(inline=True))
+    assert_all_read(lake, [{"n": 1, "image": image.tolist()}, {"n": 2, "image": None}] * 3)
+
+
 def test_maps_are_written_from_rows_and_batches(lake: Lake) -> None:
     def batch(item: pa.DataType, value: Any) -> pa.Table:
         return pa.table({"m": pa.array([[("skipped", None)], [("k", value)], None], pa.map_(pa.string(), item))})[1:]
