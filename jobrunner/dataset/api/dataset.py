@@ -430,8 +430,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         Args:
             fn: A function, a class, or an object such as `Model(path)`. A `setup_slot` method runs once per process.
                 It returns a dict of arrays or tensors, a pyarrow table, a pandas or Polars frame, or None.
-            batch_size: The number of rows per batch. A task's last batch, or a batch of very large rows, may have
-                fewer. By default, as many as the input delivers at once.
+            batch_size: The number of rows per batch. A task's last batch, or without `gpus` one of very large
+                rows, may have fewer. By default, as many as the input delivers at once.
             batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" or "polars" for a frame, or "numpy" for a dict
                 of arrays.
             on_error: "fail" fails the job if a call fails. With "skip" and "keep", the batch is halved until its bad

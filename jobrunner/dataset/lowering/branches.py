@@ -16,7 +16,7 @@ from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.jsonl import BuiltInJsonSource
 from jobrunner.data.formats.values.items import Items
-from jobrunner.dataset.operators.chain import ChunksByFile, Fused, Head, Operator
+from jobrunner.dataset.operators.chain import ChunksByFile, Fused, FusedWithArrays, Head, Operator
 from jobrunner.dataset.operators.fields import FieldStep
 from jobrunner.dataset.operators.materialized import EncodeRecords
 from jobrunner.dataset.operators.output import ToCount, ToLines, ToOutput
@@ -103,6 +103,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     knows_splits: bool = False  # True if `task().split` still tells which input split a stored record came from.
     result_policy: ErrorPolicy | None = None  # See `FunctionTraits`.
     receives_kept_records: bool = False  # Each stage that it becomes would write them, so it must become only one.
+    gives_arrays: bool = False  # See `FusedWithArrays`.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         earlier = self.operators
@@ -268,7 +269,7 @@ class Stages:
             # Keep dictionary encoding where possible.
             operators = with_late_decoding(operators, branch.text_columns)
 
-        function = Fused(
+        function = (FusedWithArrays if branch.gives_arrays else Fused)(
             _with_merged_projections(operators),
             _input_form(branch),
             gives,

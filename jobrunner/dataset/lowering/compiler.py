@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from jobrunner.data.formats.lazy_imports import pa, row_values
+from jobrunner.data.formats.lazy_imports import ndarrays, pa, row_values
 from jobrunner.data.formats.outputs import (
     DatabaseFormat,
     OutputFormat,
@@ -34,7 +34,7 @@ from jobrunner.data.formats.outputs import (
 from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.expressions.arguments import ARRAY_FORMATS
-from jobrunner.dataset.expressions.tree import bindings_in
+from jobrunner.dataset.expressions.tree import FunctionCall, bindings_in, walk
 from jobrunner.dataset.lowering.branches import Branch, Spread, Stages, spread_branch
 from jobrunner.dataset.lowering.equal_stages import with_equal_stages_merged
 from jobrunner.dataset.lowering.field_tracking import FieldTracker
@@ -424,12 +424,34 @@ class Compiler:
                 branches = [self._with_batches_for_gpu(node, branch) for branch in self._branches_of(source)]
                 inputs = [self.stages.for_resources(branch, input_resources) for branch in branches]
                 self._set_branches(source, inputs)
+
+        gives_arrays = self._may_give_arrays(node)
+        for source in node.inputs if gives_arrays and continues_inputs else ():
+            self._note_arrays(source)
         self._compile(node)
+        if gives_arrays:
+            self._note_arrays(node)
+
         with_resources = [
             msgspec.structs.replace(branch, resources=tuple(dict.fromkeys([*branch.resources, resources])))
             for branch in self._branches_of(node)
         ]
         self._set_branches(node, with_resources)
+
+    def _may_give_arrays(self, node: Node) -> bool:
+        """Return whether a node's functions take NumPy or pandas batches, and its input may have lists."""
+        calls = (part for expression in node.expressions for part in walk(expression) if isinstance(part, FunctionCall))
+        formats = [getattr(node, "batch_format", None), *(call.options.get("batch_format") for call in calls)]
+        if not any(name in ARRAY_FORMATS for name in formats):
+            return False
+        schemas = [self.plan.row_schemas[source] for source in node.inputs]
+        types = (data_type for schema in schemas for data_type in schema.types.values())
+        return any(schema.is_open for schema in schemas) or any(map(ndarrays.has_arrays, types))
+
+    def _note_arrays(self, node: Node) -> None:
+        self._set_branches(
+            node, [msgspec.structs.replace(branch, gives_arrays=True) for branch in self._branches_of(node)]
+        )
 
     def _with_batches_for_gpu(self, node: Node, branch: Branch) -> Branch:
         """Convert records in the stage before a model, because its GPU waits for all that its own process does."""

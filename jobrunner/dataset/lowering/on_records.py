@@ -21,7 +21,6 @@ from jobrunner.data.formats.lazy_imports import arrow_types
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset.expressions.arguments import ARRAY_FORMATS
 from jobrunner.dataset.expressions.tree import (
     Call,
     Expression,
@@ -202,15 +201,7 @@ class RecordPlanner:
 
         policy = self._policy_of(node)
         if node.method == "map_batches":
-            return MapBatches(
-                node.function,
-                limits,
-                policy,
-                node.batch_size,
-                node.batch_format,
-                node.declared,
-                gives_arrays=node.batch_format in ARRAY_FORMATS,
-            )
+            return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.declared)
         if node.method == "filter" and self.types.has_marks(node):
             return FilterMarkedRows(node.function, limits, policy, depth=self.types.mark_depth(node))
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}

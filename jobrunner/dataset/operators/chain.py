@@ -198,6 +198,10 @@ class Fused(msgspec.Struct, frozen=True, dict=True):
         return chain(results, _finish(hook_calls, self.steps))
 
 
+class FusedWithArrays(Fused, frozen=True):
+    """A chain in which a function may get arrays that were nested objects in 0.2.0. `resume` compares the name."""
+
+
 def chained(
     operators: Iterable[Operator], items: Iterator[Any], item_form: str, hook_calls: list[Iterator[object]]
 ) -> Iterator[object]:

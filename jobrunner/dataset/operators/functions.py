@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.record_reader import RecordReader
-from jobrunner.dataset.expressions.arguments import BatchFormat
+from jobrunner.dataset.expressions.arguments import ARRAY_FORMATS, BatchFormat
 from jobrunner.dataset.operators.chain import Application, Operator, ToTypedRows, slices_of
 from jobrunner.dataset.operators.fields import blame
 from jobrunner.dataset.operators.origins import task_cursor, with_joined_origins
@@ -291,9 +291,7 @@ class MapBatches(Apply, frozen=True):
     batch_format: BatchFormat = "arrow"
     result_schema: "pa.Schema | None" = None
     starts_small: bool = False
-    gives_arrays: bool = False  # For NumPy and pandas. `resume` tells by it that 0.2.0 gave the function other values.
 
-    added_fields: ClassVar = ("gives_arrays",)  # See engine/program/first_format.py.
     method = "map_batches"
     takes = "batches"
     gives = "batches"
@@ -303,7 +301,7 @@ class MapBatches(Apply, frozen=True):
         from jobrunner.dataset.operators.tables.batches import GrowingSlices, full_batches
 
         if item_form != "batches":
-            converter = RecordsToBatches(self.batch_size, self.gives_arrays, self.starts_small)
+            converter = RecordsToBatches(self.batch_size, self.batch_format in ARRAY_FORMATS, self.starts_small)
             batches = converter.run(super().input_from(items, item_form))
         elif self.batch_size:
             batches = full_batches(items, self.batch_size, as_copies=self._gives_batches_away)

@@ -79,6 +79,11 @@ if __name__ == "__main__":
         table = jr.from_items([{"id": 7}]).map_batches(embed, timeout=options.get("timeout")).to_arrow()
         assert table.to_pylist() == [{"id": 7, "vector": [2, 2], "half": 2}]
         assert table.schema.types == [pa.int64(), pa.list_(pa.float32(), 2), pa.float32()]
+
+    rows = jr.from_items(["uint8"]).flat_map(frames)
+    assert rows.to_arrow().schema.types == [pa.list_(pa.uint8())]
+    stacks = rows.map_batches(lambda batch: batch, 50, batch_format="numpy", cpus=0.5)
+    assert stacks.to_arrow().schema.types == [pa.list_(pa.uint8(), 8)]
 """
 
 RESUME = """
