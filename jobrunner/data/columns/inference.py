@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Sequence
 from datetime import datetime, time, timedelta
 from decimal import Decimal
-from functools import partial, reduce
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 from typing import Any
@@ -20,7 +20,7 @@ from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.ndarrays import as_ndarrays, axes_of_alike
 from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
 from jobrunner.support.dates import Standard
-from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
+from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types, nested_list_type
 
 UNDECODABLE_TEXT = (
     "it contains a lone surrogate, such as half of an emoji or an undecodable byte, which this format cannot hold; "
@@ -245,7 +245,7 @@ def _array_type(values: Sequence[Any]) -> ColumnType | None:
     axes = axes_of_alike(values)
     if len(axes) != 1 or values[0].dtype.name not in _VECTOR_ITEMS:
         return None
-    return reduce(lambda item, _: ["list", item], range(axes.pop()), _VECTOR_ITEMS[values[0].dtype.name])
+    return nested_list_type(_VECTOR_ITEMS[values[0].dtype.name], axes.pop())
 
 
 _CONVERTERS_BY_BASE_CLASS: tuple[tuple[type, Callable[[Any], Any]], ...] = (

@@ -41,9 +41,9 @@ _HELD = "held array"  # The name of an opaque Arrow type.
 
 def as_ndarray(value: Any) -> Any:
     """Convert an array of PyTorch, CuPy or JAX, on any device, to NumPy's. Return any other value unchanged."""
-    if isinstance(value, getattr(sys.modules.get("cupy"), "ndarray", ())):
+    if issubclass(type(value), getattr(sys.modules.get("cupy"), "ndarray", ())):
         return value.get()
-    if isinstance(value, (np.memmap, np.matrix, getattr(sys.modules.get("jax"), "Array", ()))):
+    if issubclass(type(value), (np.memmap, np.matrix, getattr(sys.modules.get("jax"), "Array", ()))):
         return np.asarray(value, np.float32 if value.dtype.name.startswith(("bfloat", "float8")) else None)
     return as_array_if_tensor(value)
 
@@ -273,7 +273,7 @@ def _measured(lists: pa.Array) -> tuple[Integers, Mask, pa.Array]:
         items = items.flatten()
         if (valid := validity(items)) is not None:
             is_even[_rows_at(~valid, bounds)] = False
-            bounds = offsets_of(valid)[bounds]
+            bounds = offsets_of(valid.view(np.int8))[bounds]
             items = items.drop_null()
     return np.stack(axes, axis=1), is_even, items
 

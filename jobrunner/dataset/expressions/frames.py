@@ -109,7 +109,7 @@ def _to_numpy(column: pa.Array, *, is_spare: bool) -> np.ndarray:
     """Convert a column. Integers with nulls become objects, not rounded floats. Fixed-size lists become a matrix."""
     column = decoded(column)
     if (stack := stack_of(column)) is not None:
-        return np.require(stack, requirements="CAW") if is_spare else stack.copy()
+        return np.require(stack, requirements=["C", "ALIGNED", "WRITEABLE"]) if is_spare else stack.copy()
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
         items = _to_numpy(column.flatten(), is_spare=is_spare)
         return items.reshape(len(column), column.type.list_size, *items.shape[1:])

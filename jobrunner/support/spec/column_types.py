@@ -21,7 +21,7 @@ This module is part of the masters' replicated state machine. Changing its behav
 import json
 import re
 from collections.abc import Iterable
-from functools import partial, reduce
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -180,7 +180,11 @@ def _with_free_sizes(column_type: ColumnType) -> ColumnType:
         depth += 1
     if name not in _BY_ARROW_NAME:
         return column_type
-    return reduce(lambda item, _: ["list", item], range(depth), _BY_ARROW_NAME[name])
+    return nested_list_type(_BY_ARROW_NAME[name], depth)
+
+
+def nested_list_type(item: ColumnType, depth: int) -> ColumnType:
+    return ["list", nested_list_type(item, depth - 1)] if depth else item
 
 
 def widest_type(column_type: str) -> str:
