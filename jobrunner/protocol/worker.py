@@ -406,6 +406,10 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     reports_pace: bool = False  # The leader knows the fields of `HeldAttempt` that masters of 0.1.0 would refuse.
 
     @property
+    def is_preload(self) -> bool:
+        return not self.token
+
+    @property
     def schema_bytes(self) -> int:
         return sum(len(schema.encode()) for schema in (self.schema, *self.schemas.values()))
 
@@ -443,7 +447,17 @@ class Resize(Value, tag=True, frozen=True):
     slots: int
 
 
-Instruction = Start | Stop | Reclaim | Discard | Forget | Resize
+class Preload(Value, tag=True, frozen=True):
+    """Load the models of a stage in up to `processes` processes, if there is room, before it has an attempt.
+
+    `start` resembles those attempts. Its token is 0, and its partition counts the processes on other workers.
+    """
+
+    start: Start
+    processes: int
+
+
+Instruction = Start | Stop | Reclaim | Discard | Forget | Resize | Preload
 
 
 class Instruct(Message, frozen=True):

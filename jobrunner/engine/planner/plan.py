@@ -349,6 +349,12 @@ class JobPlan(CommitPlan, frozen=True, omit_defaults=True):
         assert stage is not None, name
         return stage
 
+    def tasks_to_run(self, name: StageName) -> int:
+        """Return how many tasks of a stage have no finished work that they may copy."""
+        if self.resume is not None and name in self.resume.reusable:
+            return self.resume.reusable[name].count(None)
+        return self.stage(name).tasks
+
     def split_index(self, attempt: AttemptId) -> int:
         return self.stage(attempt.stage).first_split + attempt.partition
 

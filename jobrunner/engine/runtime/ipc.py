@@ -8,7 +8,7 @@ of their frame, so frames and descriptors arrive in the same order.
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, ChildForked, ChildExited
     agent ◄── slot:         ProgressMade, AttemptDelayed, InputArriving, InputStalled, InputWanted, CallsWanted,
-                            AttemptFinished
+                            AttemptFinished, PreloadFinished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -261,12 +261,19 @@ class AttemptFinished(IpcMessage, frozen=True):
     has_pandas: bool = False  # The slot has imported or inherited pandas.
 
 
+class PreloadFinished(IpcMessage, frozen=True):
+    """The slot has loaded its models. If that fails, it exits instead."""
+
+    needs_closing: bool
+
+
 ForkServerRequest = StartForkServer | ForkSlot | ImportPandas | ImportModules
 ToForkServer = AgentHello | ForkServerRequest | KillChild | WarnChild
 FromForkServer = InstallationBegun | ModulesImported | ImportFailed | ChildForked | ChildExited
 AttemptEvent = (
     ProgressMade | AttemptDelayed | InputArriving | InputStalled | InputWanted | CallsWanted | AttemptFinished
 )
+FromSlot = AttemptEvent | PreloadFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
 
 encode = msgspec.msgpack.Encoder().encode

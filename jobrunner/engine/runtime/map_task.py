@@ -25,6 +25,7 @@ from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.adapters import InputReader, map_results
 from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input, new_bad_records, new_task
+from jobrunner.engine.runtime.preloading import take_over_preload
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors, source_of_results
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
@@ -56,6 +57,7 @@ def run_map(
     stage = plan.stage(run.start.attempt.stage)
     stopwatch.begin("fetch" if run.outputs else "map")
     task = new_task(run, plan, progress)
+    take_over_preload(task)
 
     # Each of the job's inputs has its own map function.
     if code.maps and stage.reads_splits:

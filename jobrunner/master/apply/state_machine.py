@@ -436,6 +436,8 @@ def _record_notification(state: MasterState, command: commands.RecordNotificatio
 
 def _raise_level(state: MasterState, command: commands.RaiseLevel) -> Result:
     state.level = max(state.level, command.level)
+    for job in state.active.values():
+        job.set_level(state.level)
     return state.level
 
 

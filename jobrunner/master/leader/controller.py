@@ -22,6 +22,7 @@ from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import PendingWork, SharingRules, SlotLimits, UsageHistory
 from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.locality import InputLocator
+from jobrunner.master.scheduling.models import ModelScheduler, unstarted_models
 from jobrunner.master.scheduling.placement_rule import FailureTracker, PlacementRule, is_retry
 from jobrunner.master.scheduling.scheduler import Placer
 from jobrunner.master.scheduling.speculation import SLOW_MS_MIN, StragglerFinder
@@ -143,6 +144,7 @@ class Controller:
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
         self._lending = SlotLending(self._capacity)
+        self._models = ModelScheduler(self._capacity, limits.sharing)
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessMonitor(self._capacity, self.health)
 
@@ -345,12 +347,15 @@ class Controller:
         self._changed = dict.fromkeys(islice(changed, len(batch), None))
         self.has_backlog = bool(self._changed)
 
+        models = list(unstarted_models(state)) if batch and state.level >= 3 else []
         instructions = []
         for id in batch:
             worker = self.workers.get(id)
             if worker is None or not worker.has_sent_heartbeat:
                 continue
 
+            for job, stage in models:
+                worker.preloads += self._models.preloads(state, job, stage, id)
             worker.collect_drops(state, id, drops)
             instruct = worker.instruct(state, id, self.epoch, self._limits.instructions_max)
             if instruct is not None:
@@ -381,7 +386,8 @@ class Controller:
         elif self._wanted_slots.get(id, session.slots) < session.slots and not self.workers[id].waiting:
             self._capacity.mark_full(id, session.slots)
         else:
-            self._capacity.update(id, session.slots, state.assigned.load[id])
+            load = state.assigned.load[id] - self._models.load_beside_slots(state, id)
+            self._capacity.update(id, session.slots, load)
 
     def _revoke(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
@@ -414,7 +420,8 @@ class Controller:
         rule = self.placement_rule(state, now)
         if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, rule, now)
-            placements = placer.place_all()
+            # Other tasks follow in the next tick, since the placer would not know of these.
+            placements = self._models.place(state, rule, self._limits.placements_max) or placer.place_all()
             count_max = self._limits.placements_max - len(placements)
             placements += self._lending.place(state, rule, self._pending_work.open.values(), placements, count_max)
             if placements:
@@ -511,6 +518,7 @@ class Controller:
             rule=rule,
             locator=self._locator,
             prefetch_depth=self._prefetch_depth,
+            loaded_workers=self._models.loaded_workers,
             now=now,
             placements_max=self._limits.placements_max,
         )
@@ -552,6 +560,7 @@ class Controller:
             self._failures.keep_only(state.active)
             self._stragglers.keep_only(state.active)
             self._locator.keep_only(state.active)
+            self._models.keep_only(state.active)
         if len(self.slow_functions) > len(state.jobs):
             self.slow_functions = {id: slow for id, slow in self.slow_functions.items() if id in state.jobs}
         if len(self._usage.used) > 4 * len(state.active) + 100:

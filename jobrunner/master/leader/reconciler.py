@@ -18,6 +18,7 @@ import msgspec
 
 from jobrunner.master.apply.access import paths_to_check
 from jobrunner.master.apply.handover import earlier_attempt
+from jobrunner.master.scheduling.models import process_size
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt
@@ -33,6 +34,7 @@ from jobrunner.protocol.worker import (
     Instruction,
     MapResult,
     OutputResult,
+    Preload,
     Reclaim,
     Resize,
     Start,
@@ -70,6 +72,7 @@ class WorkerReconciler(msgspec.Struct):
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
     resized: dict[int, int] = msgspec.field(default_factory=dict)  # The last slot count sent, with its sequence number.
+    preloads: list[Preload] = msgspec.field(default_factory=list)  # To be sent, only once.
     may_have_more: bool = False  # The last instruction was full, so further items may be pending.
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
@@ -189,6 +192,8 @@ class WorkerReconciler(msgspec.Struct):
         reclaims = self._next_reclaims(assigned, sequence, max(0, items_max - len(items)))
         items += reclaims
         items += self._next_forgets(state, session, sequence, max(0, items_max - len(items)))
+        items += self.preloads
+        self.preloads = []
         self.may_have_more = len(items) >= items_max
 
         if not items:
@@ -264,7 +269,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         plan=job.submit.plan,
         inputs=inputs,
         schema=job.schema_of(stage),
-        size=running.size,
+        size=process_size(state, stage, running.session, running.size),
         check=paths_to_check(job, running.kind, running.session, is_first=is_first),
         schemas=job.other_schemas(stage),
         earlier=earlier_attempt(state, stage, running.attempt.partition),  # Output to copy from a draining worker.

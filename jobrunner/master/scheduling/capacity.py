@@ -297,7 +297,8 @@ class FittingWorkers:
     def _free_milli_gpus(self, id: SessionId) -> int:
         session = self._state.sessions.live[id]
         taken = self._state.assigned.milli_gpus.get(id, 0) + self._milli_gpus.get(id, 0)
-        return 1000 * session.capacity.gpus - taken
+        # An attempt of a model may be queued behind another.
+        return max(0, 1000 * session.capacity.gpus - taken)
 
     def _allocate(self, id: SessionId, slots: int, milli_gpus: int) -> None:
         self._capacity.update(id, self._capacity.slots_of[id], self._capacity.load_of(id) + slots)
@@ -378,8 +379,12 @@ class FittingWorkers:
         job = self._state.started.get(task.job)
         if job is None:
             return None
-        stage = next((stage for stage in job.open_stages() if stage.spec.name == task.stage), None)
+        stages = job.open_stages()
+        stage = next((stage for stage in stages if stage.spec.name == task.stage), None)
         if stage is None or not stage.awaits_slot(task.partition):
+            return None
+        # Otherwise the job's own model would wait for this whole task, although its input is ready.
+        if stages[0].index.is_gpu_model and stages[0] is not stage:
             return None
         if id in self._rule.excluded(job, stage, task.partition):
             return None

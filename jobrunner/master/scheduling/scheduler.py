@@ -1,7 +1,7 @@
 """The scheduler, which assigns tasks to workers.
 
 - The next free slot goes to the first job in fair-share order (see fair_share.py). Within a job, maps precede reduces,
-  but a stage precedes one that it overlaps.
+  but a stage precedes one that it overlaps. models.py has further rules for such a stage.
 - Short attempts may be *prefetched*: queued at a worker that is running short attempts. That stops while a job earlier
   in the order is waiting for a free slot.
 - The largest partitions are reduced first, so that they do not become stragglers.
@@ -99,6 +99,7 @@ class Placer:
         locator: InputLocator,
         prefetch_depth: PrefetchDepth,
         *,
+        loaded_workers: Callable[[JobRecord, StageRecord], Sequence[SessionId]],
         now: float,
         placements_max: int,
     ) -> None:
@@ -109,6 +110,7 @@ class Placer:
         self._rule = rule
         self._locator = locator
         self._prefetch_depth = prefetch_depth
+        self._loaded_workers = loaded_workers
         self._now = now
         self._placements_max = placements_max
         self._candidates: dict[int, LeastLoadedWorkers] = {}  # By prefetch depth.
@@ -302,8 +304,9 @@ class Placer:
                 tasks.skipped += 1
                 continue
 
+            preferred = self._loaded_workers(job, stage) or nearest
             choice = self.fitting.take_for_task(
-                job, stage, partition, candidates=candidates, slots_max=slots_max, preferred=nearest
+                job, stage, partition, candidates=candidates, slots_max=slots_max, preferred=preferred
             )
             if choice is not None:
                 session, slots = choice

@@ -20,7 +20,8 @@ from jobrunner.support.settings.structs import NotificationEvent
 # The highest feature level (version of the commands) that this release supports. A change needs a new level if older
 # releases would not recognize a command or would apply it differently. The leader raises it once all masters are ready.
 #   2  `SubmitJob.output_table`, `RunInTurn`, and what is deleted from a full disk (see apply/disk_space.py)
-#   3  lists of different fixed sizes have a common type (see support/spec/column_types.py)
+#   3  lists of different fixed sizes have a common type (see support/spec/column_types.py), and a model on a GPU never
+#      pauses (see `StageRecord.is_ahead`)
 LEVEL = 3
 
 

@@ -308,6 +308,11 @@ class JobRecord(msgspec.Struct, dict=True):
         self._connect_stages()
         self.version += 1
 
+    def set_level(self, level: int) -> None:
+        """Follow the rules of a feature level. Below 3, a model on a GPU is scheduled like any other stage."""
+        for stage in self.stages.values():
+            stage.index.is_gpu_model = level >= 3 and stage.spec.is_expensive and stage.spec.resources.milli_gpus > 0
+
     def _connect_stages(self) -> None:
         for stage in self.stages.values():
             stage.index.inlet = None
@@ -583,6 +588,8 @@ class JobRecord(msgspec.Struct, dict=True):
         # Readers go before the stages that they overlap, so that their input is deleted. Otherwise parents go first.
         stages = [stage for stage in self.stages.values() if stage.open_count and self.may_start(stage)]
         readers = [stage for stage in reversed(stages) if stage.index.inlet]
+        # Otherwise the step after a model would take the slot that its last attempt has freed, and the GPU would wait.
+        readers.sort(key=lambda stage: not stage.index.is_gpu_model)
         return readers + [stage for stage in stages if not stage.index.inlet]
 
     def next_tasks(self, stage: StageRecord, count: int) -> list[int]:

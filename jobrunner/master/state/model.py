@@ -565,6 +565,7 @@ class MasterState:
     def index_job(self, job: JobRecord) -> None:
         """Update `active`, `queued`, `setup_queues` and `started` to match a job's phase."""
         id = job.submit.job
+        job.set_level(self.level)
         if self.queued.pop(id, None) is not None:
             self._leave_queue(job)
         if job.cleaned_up:

@@ -137,11 +137,12 @@ def _state_in(states: bytearray, partition: int) -> TaskState:
 class OutputIndex:
     """Indexes of a stage's outputs. They are not in snapshots, so only what a restore rebuilds may affect the state."""
 
-    __slots__ = ("changes", "inlet", "outlets", "stored")
+    __slots__ = ("changes", "inlet", "is_gpu_model", "outlets", "stored")
 
     def __init__(self) -> None:
         self.inlet: PipelinedEdge | None = None
         self.outlets: tuple[PipelinedEdge, ...] = ()
+        self.is_gpu_model = False  # See `JobRecord.set_level`.
         # For each worker, the tasks whose output it has stored at some time.
         self.stored: dict[SessionId, array[int]] = {}
         self.changes = array("I")  # The task that changed in each recent version, oldest first.
@@ -234,7 +235,10 @@ class StageRecord(msgspec.Struct):
         """True if the stage pauses until its only reader has caught up.
 
         One round of outputs may wait, so that the reader has work while the next round is produced.
+        A model on a GPU never pauses. Its output is kept anyway, and other stages would take its slot.
         """
+        if self.index.is_gpu_model:
+            return False
         return any(edge.is_exclusive and len(edge.ready) >= max(1, self.running_max) for edge in self.index.outlets)
 
     @property

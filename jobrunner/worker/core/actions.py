@@ -2,7 +2,7 @@
 
 import msgspec
 
-from jobrunner.protocol.worker import Ended, Start, Verdict
+from jobrunner.protocol.worker import Ended, Preload, Start, Verdict
 from jobrunner.support.ids import AttemptId, JobId, Token
 
 
@@ -10,6 +10,12 @@ class PrepareAttempt(msgspec.Struct, frozen=True):
     """Fetch what the attempt needs, and import the job's modules. Then call `AttemptTable.prepared` or `ended`."""
 
     start: Start
+
+
+class PreparePreload(msgspec.Struct, frozen=True):
+    """Fetch the plan, and import the job's modules. If that succeeds, call `AttemptTable.preload`."""
+
+    preload: Preload
 
 
 class CancelPreparation(msgspec.Struct, frozen=True):
@@ -76,6 +82,7 @@ class LogRejection(msgspec.Struct, frozen=True):
 
 Action = (
     PrepareAttempt
+    | PreparePreload
     | CancelPreparation
     | StartSlot
     | RunAttempt

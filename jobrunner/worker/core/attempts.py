@@ -29,6 +29,7 @@ from jobrunner.worker.core.actions import (
     KillSlot,
     LogRejection,
     PrepareAttempt,
+    PreparePreload,
     ResumeAttempt,
     RunAttempt,
     StartSlot,
@@ -131,6 +132,8 @@ class AttemptTable:
                 actions.append(DeleteBlock(item.attempt, item.token))
             elif isinstance(item, worker_protocol.Resize):
                 actions += self._resize(item.slots)
+            elif isinstance(item, worker_protocol.Preload):
+                actions.append(PreparePreload(item))
             else:
                 actions += self._forget(item)
         return actions + self._fill_slots()
@@ -197,6 +200,26 @@ class AttemptTable:
         # A process counts as `width` slots.
         free = self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner, AttemptSize()) for _ in range(min(count, free))]
+
+    def preload(self, start: worker_protocol.Start, processes: int) -> list[Action]:
+        """Start slots that load a stage's models, until it has `processes` of them or there is no free room.
+
+        They count as idle, so an attempt that arrives during the load waits for it instead of starting another.
+        """
+        owner = start.attempt.job
+        size = start.size
+        existing = sum(slot.owner == owner and slot.pipelined_size == size for slot in self._slots.values())
+        actions: list[Action] = []
+        for _ in range(processes - existing):
+            choice = choose_slot(
+                self._slots, owner, size, slots_max=self.slots_max, gpus=self.gpus, is_pipelined=True, may_reuse=False
+            )
+            if choice.to_evict or not (choice.has_capacity and self.session):
+                break
+            actions.append(self._open_slot(owner, size, choice.gpus))
+            self._slots[self._last_slot_number].pipelined_size = size
+            actions.append(RunAttempt(self._last_slot_number, start, choice.gpus))
+        return actions
 
     def kill_idle_slots(self, owner: JobId) -> list[Action]:
         slots = self._slots.items()
@@ -502,7 +525,7 @@ class AttemptTable:
 
         An attempt that waits for lost input lends its slot, but not to attempts of its own stage, which would probably
         wait too. Such attempts are skipped, so that they do not block the tasks that recompute the input. So is a
-        retry that waits for another GPU.
+        retry that waits for another GPU, and an attempt that needs no slot but only a GPU.
         """
         actions: list[Action] = []
         for runs_user_code, ready in self._ready.items():
@@ -526,6 +549,8 @@ class AttemptTable:
                     actions += self._place(attempt, runs_user_code=runs_user_code)
                     if attempt.phase is AttemptPhase.READY and self._gpus_for(attempt) != self.gpus:
                         self._explain_wait_for_gpu(attempt)
+                        skipped.append(ready[0])
+                    elif attempt.phase is AttemptPhase.READY and not attempt.start.size.slots:
                         skipped.append(ready[0])
                     elif attempt.phase is AttemptPhase.READY:
                         break

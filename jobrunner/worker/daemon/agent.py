@@ -50,6 +50,7 @@ from jobrunner.protocol.worker import (
     LossKind,
     MapResult,
     OutputResult,
+    Preload,
     RegisterWorker,
     ReserveCalls,
     Start,
@@ -449,6 +450,8 @@ class Agent:
         match action:
             case actions.PrepareAttempt(start):
                 self._prepare(start)
+            case actions.PreparePreload(preload):
+                self._spawn(self._preload(preload))
             case actions.CancelPreparation(token):
                 if token in self._preparing:
                     self._preparing.pop(token).cancel()
@@ -569,6 +572,18 @@ class Agent:
                     first_tasks = sum(stage.tasks for stage in plan.stages if not stage.edges)
                     self.perform(self._core.prestart_slots(plan.job, first_tasks))
 
+    async def _preload(self, preload: Preload) -> None:
+        """Load a stage's models before its first attempt, which repeats and reports whatever fails here."""
+        start = preload.start
+        with contextlib.suppress(ImportFailure, JobrunnerError, OSError):
+            plan = await self._artifacts.plan(start.attempt.job, start.plan)
+            tasks_left = plan.tasks_to_run(start.attempt.stage) - start.attempt.partition
+            if tasks_left > 0:
+                await self._import_modules(start, plan)
+            # The job may have ended meanwhile.
+            if self._pool.has_imported(plan.job) and self._artifacts.cached_plan(start.plan) is not None:
+                self.perform(self._core.preload(start, min(preload.processes, tasks_left)))
+
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job = start.attempt.job
         code = await self._artifacts.blob(plan.code, size=plan.code_bytes)
@@ -619,7 +634,7 @@ class Agent:
         split = ""
         if plan.listing is not None and plan.reads_split(start.attempt):
             split = split_file(self._directory, start.attempt)
-        passed_on = self._consecutive_failures.get(start.attempt.job)
+        passed_on = None if start.is_preload else self._consecutive_failures.get(start.attempt.job)
 
         run = ipc.ExecuteAttempt(
             start,
@@ -654,7 +669,9 @@ class Agent:
         """Handle an attempt event from a slot. The core ignores tokens of dropped attempts."""
         self._totals.add(message)
         if isinstance(message, ipc.ProgressMade):
-            self._core.progress(message.token, message.slow_function)
+            # An attempt may be waiting for its slot's preload, whose token is 0.
+            start = self._core.running_on(slot)
+            self._core.progress(message.token or (start.token if start else Token(0)), message.slow_function)
             return
         if isinstance(message, ipc.AttemptDelayed):
             self._core.delayed(message.token, message.reason, seconds=message.seconds)

@@ -71,7 +71,7 @@ class ForkServerState(Enum):
 class _SlotChild(msgspec.Struct, eq=False):
     child: int  # Its id in fork server messages.
     parent: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, which handles kill requests.
-    link: ChildLink[ipc.AttemptEvent]
+    link: ChildLink[ipc.FromSlot]
     output: ChildOutput
     attempts: AttemptSocket
     number: int  # The agent's slot number.
@@ -79,6 +79,7 @@ class _SlotChild(msgspec.Struct, eq=False):
     exited: bool = False
     owner: JobId | None = None
     needs_closing: bool = False  # It is idle, and has a `close_slot()` to run.
+    is_preloading: bool = False  # It has been sent a preload, and no attempt since.
     close_timer: asyncio.TimerHandle | None = None  # Set while it runs `close_slot()`.
 
     def close(self) -> None:
@@ -301,9 +302,9 @@ class Pool:
         self._last_child_id += 1
         agent_end, output, fds = _make_pipes()
         attempts = AttemptSocket()
-        link: ChildLink[ipc.AttemptEvent] = ChildLink(
+        link: ChildLink[ipc.FromSlot] = ChildLink(
             agent_end,
-            ipc.AttemptEvent,
+            ipc.FromSlot,
             lambda message: self._on_slot_message(slot, message),
             # The slot died or closed its socket, so it can no longer report.
             lambda: self.kill_slot(number),
@@ -339,6 +340,7 @@ class Pool:
         """Send an attempt to an idle slot."""
         slot = self._slots[number]
         slot.needs_closing = False
+        slot.is_preloading = run.start.is_preload
         slot.output.switch_log(make_log)
         slot.attempts.send(run)
 
@@ -380,7 +382,10 @@ class Pool:
         if slot is not None:
             slot.parent.send(ipc.WarnChild(slot.child))
 
-    def _on_slot_message(self, slot: _SlotChild, message: ipc.AttemptEvent) -> None:
+    def _on_slot_message(self, slot: _SlotChild, message: ipc.FromSlot) -> None:
+        if isinstance(message, ipc.PreloadFinished):
+            slot.needs_closing = message.needs_closing and slot.is_preloading
+            return
         if isinstance(message, ipc.AttemptFinished):
             slot.needs_closing = message.needs_closing
             slot.output.drain()

@@ -32,7 +32,8 @@ from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.resume.retention import room_on_filled_disk
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.interrupts import failing_if_interrupted, interrupt
-from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
+from jobrunner.engine.runtime.job_code import JobCode, StageCode, load_code, load_plan, load_whole_plan
+from jobrunner.engine.runtime.preloading import preload
 from jobrunner.engine.runtime.slow_functions import slow_function
 from jobrunner.engine.runtime.temporary_files import keep_pool_sockets_in
 from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
@@ -120,6 +121,11 @@ class SlotProcess:
         while data := self._attempts.recv(ipc.ATTEMPT_BYTES_MAX):
             run = decode(data)
             report_delays_to(partial(self._report_store_delay, run.start.token))
+            if run.start.is_preload:
+                if self._preload(run):
+                    continue
+                break
+
             traffic_before = traffic.counts()
             ended = self._execute(run)
             if attempt_traffic := traffic.since(traffic_before):
@@ -139,6 +145,22 @@ class SlotProcess:
         flush_job_buffers()
         if self._function_processes is not None:
             self._function_processes.close()
+
+    def _preload(self, run: ipc.ExecuteAttempt) -> bool:
+        """Load a stage's models. Return False if that has failed, and may have left the process in any state."""
+        set_disk_limit(run.disk_limit)
+        try:
+            gpus.assign(run.gpus)
+            stage = self._load_stage(run)
+            self._prepare_process(run, stage)
+            preload(run, stage.plan, stage.function, partial(self._agent.send, ipc.ProgressMade(run.start.token)))
+        except BaseException as error:
+            print(f"the first task will load the model again: {describe_failure(error).message}", file=sys.stderr)
+            return False
+        finally:
+            flush_stdio()
+        self._agent.send(ipc.PreloadFinished(self._needs_closing))
+        return True
 
     def _report_store_delay(self, token: Token, reason: str, seconds: float) -> None:
         self._agent.send(ipc.AttemptDelayed(token, STORE_DELAY + reason[:TEXT_CHARS_MAX], seconds))
@@ -262,30 +284,12 @@ class SlotProcess:
                 with StorageOptions(self._plan.storage).applied():
                     return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
 
-        if self._function_processes is None:
-            plan = load_plan(run.plan) if self._code is None else self._code.plan
-            limit_polars_threads(stage.resources.milli_cpus for stage in plan.stages)
-            keep_pool_sockets_in(f"{run.temporary}/pools")
-            self._prepare_isolation(run, plan)
-        self._plan = self._loaded_code(run.plan).plan
-        # The import, or `env=`, may have removed the variable.
-        gpus.assign(run.gpus)
+        stage = self._load_stage(run)
+        assert self._plan is not None
         if refusal := self._check_access(start, self._plan):
             return refusal
 
-        stage = self._stages[start.attempt.stage]
-        self._needs_new_process = stage.stateful or bool(start.isolation)
-        if stage.reuse_processes:
-            self._needs_closing |= any(map(has_slot_close, stage.functions.user_functions()))
-
-        threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
-        if threads != self._threads:
-            self._threads = threads
-            self._resize_pools = partial(resize_thread_pools, run.thread_variables, threads)
-            self._resize_pools()
-
-        if self._function_processes is not None:
-            self._function_processes.begin_attempt(stage, start.isolation, resize_pools=self._resize_pools)
+        self._prepare_process(run, stage)
         if run.split:
             # The plan omits its splits, so the agent has fetched this task's split to a file.
             with open(run.split, "rb") as file:
@@ -304,6 +308,32 @@ class SlotProcess:
         # In a process that the job reuses, a thread may serve later tasks too, and end only in `close_slot()`.
         after_calls = partial(self._wait_for_threads, start.token, only_pools=stage.reuse_processes)
         return stage.run_attempt(run, progress, tracker, after_calls=after_calls, flush=self._flush)
+
+    def _load_stage(self, run: ipc.ExecuteAttempt) -> StageCode:
+        if self._function_processes is None:
+            plan = load_plan(run.plan) if self._code is None else self._code.plan
+            limit_polars_threads(stage.resources.milli_cpus for stage in plan.stages)
+            keep_pool_sockets_in(f"{run.temporary}/pools")
+            self._prepare_isolation(run, plan)
+        self._plan = self._loaded_code(run.plan).plan
+        # The import, or `env=`, may have removed the variable.
+        gpus.assign(run.gpus)
+        return self._stages[run.start.attempt.stage]
+
+    def _prepare_process(self, run: ipc.ExecuteAttempt, stage: StageCode) -> None:
+        start = run.start
+        self._needs_new_process = stage.stateful or bool(start.isolation)
+        if stage.reuse_processes:
+            self._needs_closing |= any(map(has_slot_close, stage.functions.user_functions()))
+
+        threads = max(1, stage.plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
+        if threads != self._threads:
+            self._threads = threads
+            self._resize_pools = partial(resize_thread_pools, run.thread_variables, threads)
+            self._resize_pools()
+
+        if self._function_processes is not None:
+            self._function_processes.begin_attempt(stage, start.isolation, resize_pools=self._resize_pools)
 
     def _wait_for_threads(self, token: Token, *, only_pools: bool) -> None:
         """Wait for what the calls have left running, here and in child processes. Raises NonRetryableError."""

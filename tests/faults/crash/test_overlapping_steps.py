@@ -13,10 +13,13 @@ from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, cluster
 from tests.support.jobs.overlapping_steps import (
     IMAGES,
     IMAGES_PER_TASK,
+    FlakyModel,
     Judge,
+    Model,
     Writer,
     check_scores,
     decode,
+    decode_after_load,
     events,
     scores,
     tasks_ahead_max,
@@ -26,9 +29,11 @@ TASKS = IMAGES // IMAGES_PER_TASK
 
 
 @contextmanager
-def cluster_with_gpus(tmp_path: Path, *, workers: int, slots: int, **settings: object) -> Iterator[LocalCluster]:
+def cluster_with_gpus(
+    tmp_path: Path, *, workers: int, slots: int, masters: int = 1, **settings: object
+) -> Iterator[LocalCluster]:
     gpus = {"worker.gpus": ",".join(map(str, range(workers)))}
-    with cluster_for(tmp_path, SETTINGS | gpus | settings, masters=1, workers=workers, slots=slots) as cluster:
+    with cluster_for(tmp_path, SETTINGS | gpus | settings, masters=masters, workers=workers, slots=slots) as cluster:
         yield cluster
 
 
@@ -45,7 +50,22 @@ def test_model_is_loaded_once_and_stays_close_behind(tmp_path: Path, slots: int)
 
     check_scores(tmp_path / "out")
     assert events(tmp_path / "log").count("load") == 1
-    assert tasks_ahead_max(tmp_path / "log") <= 2 * slots + 1
+    # Besides two rounds of the decoder, the model has a running task and a queued one.
+    assert tasks_ahead_max(tmp_path / "log") <= 2 * slots + 2
+
+
+@pytest.mark.parametrize(("model", "timeout", "loads"), [(Model, None, 1), (Model, 60, 1), (FlakyModel, None, 2)])
+def test_model_loads_while_its_first_input_is_decoded(
+    tmp_path: Path, model: type, timeout: int | None, loads: int
+) -> None:
+    log = tmp_path / "log"
+    job = jr.from_items(range(IMAGES)).map(decode_after_load).map(model, gpus=1, timeout=timeout).to_job("jsonl")
+    with cluster_with_gpus(tmp_path, workers=1, slots=2) as cluster:
+        result = cluster.client.submit(job, output=tmp_path / "out", params={"log": log}, mappers=4).wait(120)
+
+    check_scores(tmp_path / "out")
+    assert events(log).count("load") == loads
+    assert result.counters["loads"] == 1
 
 
 def test_second_model_gets_a_process_of_its_own_after_the_first_has_finished(tmp_path: Path) -> None:
@@ -66,7 +86,7 @@ def test_decoder_pauses_behind_a_slow_model_and_resume_repeats_no_finished_call(
         handle = submit(cluster, tmp_path)
         wait_until(lambda: "middle" in events(log), what="the middle image")
         wait_until(lambda: "to catch up" in str(handle.status().waiting_for), what="the decoder to pause")
-        wait_until(lambda: len(list(cluster.directory.glob("worker-0/blocks/*/*/*"))) <= 5, what="the deletions")
+        wait_until(lambda: len(list(cluster.directory.glob("worker-0/blocks/*/*/*"))) <= 6, what="the deletions")
 
         (tmp_path / "log.hold").unlink()
         assert handle.ended(120, cleanup=True).error is not None
@@ -107,3 +127,22 @@ def test_loss_of_a_worker_repeats_no_finished_call(tmp_path: Path, fault: str) -
 
     check_scores(tmp_path / "out")
     assert status.stages[-1].attempts["done"] == TASKS
+
+
+def test_model_survives_the_loss_of_the_leader_and_of_every_worker(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    (tmp_path / "log.hold").touch()
+    with cluster_with_gpus(tmp_path, masters=3, workers=2, slots=2, **SHORT_LEASES) as cluster:
+        job = scores().map(dict).to_job("jsonl")
+        handle = cluster.client.submit(job, output=tmp_path / "out", params={"log": log}, mappers=TASKS)
+        wait_until(lambda: "load" in events(log), what="the first load")
+        cluster.kill_worker(0)
+        cluster.start_missing()
+
+        wait_until(lambda: "middle" in events(log), what="the middle image")
+        cluster.kill_leader()
+        cluster.kill_worker(1)
+        (tmp_path / "log.hold").unlink()
+        handle.wait(120)
+
+    check_scores(tmp_path / "out")

@@ -31,6 +31,7 @@ from jobrunner.protocol.worker import (
     MapOutputsPart,
     OfferBlocks,
     OfferResponse,
+    Preload,
     RegisterWorker,
     Registration,
     Report,
@@ -99,6 +100,7 @@ class SimWorker(Actor):
         self.sick_attempts = 0  # The attempts that its sickness has affected.
         self.blocks: dict[Token, BlockOffer] = {}  # The disk.
         self.disk_bytes: int | None = None  # Its size, if an attempt can fill it.
+        self._forgotten: set[JobId] = set()
         self._disks = 0  # Number of disks lost.
 
     @property
@@ -396,6 +398,13 @@ class SimWorker(Actor):
             case todo.PrepareAttempt(start):
                 self.world.control.started(self.name, start)
                 self.later(self.world.rng.randint(0, 5 * MS), lambda: self._prepare(start))
+            case todo.PreparePreload(preload):
+                self.later(self.world.rng.randint(0, 5 * MS), lambda: self._preload(preload))
+            case todo.RunAttempt(number, start, gpus) if start.is_preload:
+                self._check_size(self.slots[number], start, gpus)
+                self.slots[number].model = start.attempt.stage
+                self.world.model_loads[start.attempt.stage] += 1
+                self.world.mark("model preloaded")
             case todo.StartSlot(number, _):
                 self.slots[number] = Slot(number)
             case todo.RunAttempt(number, start, gpus):
@@ -416,7 +425,13 @@ class SimWorker(Actor):
                 self.world.control.losses.discarded(attempt, token)
                 self.blocks.pop(token, None)
             case todo.ForgetJob(job):
+                self._forgotten.add(job)
                 self._forget(job)
+
+    def _preload(self, preload: Preload) -> None:
+        # The agent checks that it has not been told to forget the job.
+        if preload.start.attempt.job not in self._forgotten:
+            self.perform(self.core.preload(preload.start, preload.processes))
 
     def _check_size(self, slot: Slot, start: Start, gpus: tuple[str, ...]) -> None:
         """Check that no resource is allocated to two attempts."""

@@ -31,9 +31,16 @@ def decode(id: int) -> dict[str, Any]:
     return {"id": id, "pixels": pixels(id)}
 
 
+def decode_after_load(id: int) -> dict[str, Any]:
+    while "load" not in events(Path(jr.param("log"))):
+        time.sleep(0.02)
+    return decode(id)
+
+
 class Model:
     def setup_slot(self) -> None:
         note("load")
+        jr.counter("loads").add(1)
         # `resume` compares the files that a task has read.
         with suppress(FileNotFoundError):
             Path(f"{jr.param('log')}.weights").read_text()
@@ -49,6 +56,13 @@ class Model:
                 raise jr.NonRetryableError("told to fail")
         note("score")
         return {"id": image["id"], "checksum": crc32(image["pixels"])}
+
+
+class FlakyModel(Model):
+    def setup_slot(self) -> None:
+        is_first = "load" not in events(Path(jr.param("log")))
+        super().setup_slot()
+        assert not is_first, "the download was interrupted"
 
 
 class Writer:

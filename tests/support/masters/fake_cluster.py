@@ -43,6 +43,7 @@ from jobrunner.protocol.worker import (
     MapOutputs,
     MapResult,
     OutputResult,
+    Preload,
     Reclaim,
     Start,
     Stop,
@@ -71,6 +72,7 @@ class FakeCluster:
         self.sequence: dict[SessionId, int] = {}
         self.ready: set[int] = set()
         self.forgotten: list[JobId] = []
+        self.preloads: list[tuple[SessionId, Preload]] = []
         self.new_leader()
 
     def new_leader(self) -> None:
@@ -143,6 +145,8 @@ class FakeCluster:
                     self.held[instruct.session].pop(item.token, None)
                 elif isinstance(item, Forget):
                     self.forgotten.append(item.job)
+                elif isinstance(item, Preload):
+                    self.preloads.append((instruct.session, item))
 
     def listen(self, seconds: float) -> None:
         """Advance time at a real leader's tick interval, without any messages from workers."""
