@@ -6,6 +6,7 @@ Each input format validates its own files. This module also checks that each dir
 import contextlib
 import fnmatch
 import logging
+import math
 import os
 import re
 import traceback
@@ -21,7 +22,8 @@ from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.binary.whole_files import Files
-from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
+from jobrunner.data.formats.detection import HEAD_BYTES, decompress_head, detect_compression, estimate_text_bytes
+from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped
 from jobrunner.data.formats.read_context import InputSplit, ReadContext
 from jobrunner.data.formats.registry import is_built_in
@@ -42,6 +44,7 @@ from jobrunner.data.storage.globs import is_hidden
 from jobrunner.data.storage.listing import JOBRUNNER_MANIFEST, InputDirectory, Listing, list_names, refuse_inputs
 from jobrunner.data.storage.partition_columns import partition_types
 from jobrunner.data.storage.urls import is_http, is_local, shown_url
+from jobrunner.engine.planner.workloads import Workload
 from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.error_text import first_few
@@ -52,6 +55,12 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, OpaqueSplit
 logger = logging.getLogger(__name__)
 
 _PACKAGE = os.path.dirname(jobrunner.__file__) + os.sep
+
+_FOOTERS_MAX = 1_000  # The rows of more Parquet files are estimated.
+_SAMPLE_BYTES = 1 << 18
+
+# An estimate of rows errs high, since a task with a few rows too many would end with a tiny batch.
+_ROWS_MARGIN = 1.03
 
 
 class StoredFiles:
@@ -95,6 +104,35 @@ class StoredFiles:
         except PermissionError:
             # Workers may have permissions that this client lacks.
             return None
+
+    def count_rows(self, files: Sequence[InputFile], workload: Workload) -> Sequence[int]:
+        if isinstance(workload.format, Files):
+            return [1] * len(files)
+        # Workers may have permissions that this client lacks.
+        with contextlib.suppress(PermissionError):
+            if workload.scan and len(files) <= _FOOTERS_MAX:
+                # It imports pyarrow.
+                from jobrunner.data.formats.tabular.parquet_footers import Footer
+
+                footers = zip(files, map_files(Footer, files), strict=True)
+                return [footer.metadata.num_rows * file.wanted_bytes // file.bytes for file, footer in footers]
+
+            rows_per_byte = 0.0
+            if workload.scan:
+                rows_per_byte = workload.scan.rows / sum(file.wanted_bytes for file in files)
+            elif isinstance(workload.format, LineFormat):
+                rows_per_byte = self._lines_per_byte(max(files, key=lambda file: file.bytes))
+            return [math.ceil(_ROWS_MARGIN * rows_per_byte * max(0, file.wanted_bytes)) for file in files]
+        return ()
+
+    def _lines_per_byte(self, file: InputFile) -> float:
+        """Estimate the lines in each stored byte from the start of a file."""
+        if file.bytes <= 0:
+            return 0.0
+        with open_input(file) as stream:
+            text = decompress_head(read_exactly(stream, _SAMPLE_BYTES), file.url)
+        _, text_bytes = self.compressed_text(file, ("gzip", "zstd", "xz", "bz2")) or ("", file.bytes)
+        return text.count(b"\n") / max(1, len(text)) * text_bytes / file.bytes
 
 
 def list_splits(

@@ -17,7 +17,7 @@ from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision, plan_splits, with_shared_splits
 from jobrunner.engine.planner.task_goals import SplitRequest
-from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.planner.workloads import Workload, workloads_of
 from jobrunner.protocol.run_options import check_utf8
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import FileRange, PlannedInput, files_among
@@ -36,11 +36,12 @@ def divide_input(
         slots_max=request.options["slots_max"],
         tasks_max=settings.limits.tasks_max,
     )
-    files = _list_input(request, settings, split_request, spools)
+    files, opaque_rows = _list_input(request, settings, split_request, spools)
     if request.is_preview:
         return _preview_division(request, files, split_request)
     owners = request.graph.split_owners()
     division = plan_splits([file for file in files if file.source not in owners], split_request, StoredFiles())
+    division = msgspec.structs.replace(division, rows=division.rows + opaque_rows)
     if owners:
         division = with_shared_splits(division, owners)
     if request.limit:
@@ -64,8 +65,11 @@ def _preview_division(request: JobRequest, files: list[PlannedInput], split_requ
 
 def _list_input(
     request: JobRequest, settings: Settings, split_request: SplitRequest, spools: BlobSpools
-) -> list[PlannedInput]:
-    """Return the files of all sources, or the splits of those that do not consist of files, sorted by source."""
+) -> tuple[list[PlannedInput], int]:
+    """Return the files of all sources, or the splits of those that do not consist of files, sorted by source.
+
+    Also return the rows in those splits, as far as their sources have counted them for a model.
+    """
     from jobrunner.client.submission.input_check import check_directories, list_splits
     from jobrunner.data.storage.listing import list_sources
 
@@ -94,6 +98,12 @@ def _list_input(
     listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
 
+    row_counts = list[int]()
+
+    def task_rows(workload: Workload, tasks: int, rows: int) -> int:
+        row_counts.append(rows)
+        return split_request.task_rows(workload, rows, tasks)
+
     files = list[PlannedInput]()
     # The data of splits beyond this size goes to a large blob.
     bytes_max = logged_bytes_max(settings.limits)
@@ -108,6 +118,8 @@ def _list_input(
             if not split_request.has_custom_split_bytes:
                 scan_tasks = partial(split_request.scan_tasks, calls_python=workload.calls_python)
             context = with_planning(context, scan_tasks=scan_tasks, scale_split_bytes=split_request.split_bytes)
+            if workload.counts_rows:
+                context = with_planning(context, task_rows=partial(task_rows, workload, context.tasks))
             if request.is_preview or request.is_read_here:
                 # Without a number of tasks, a source need not look into its data to divide it.
                 context = with_planning(read_context(settings.input), is_read_here=True)
@@ -116,7 +128,7 @@ def _list_input(
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
 
     check_utf8("input", [file.url for file in files])
-    return files
+    return files, sum(row_counts)
 
 
 def _file_urls(request: JobRequest) -> list[tuple[str, ...]]:

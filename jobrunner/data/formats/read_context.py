@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from functools import lru_cache
+from itertools import pairwise
 
 import msgspec
 
@@ -113,6 +114,8 @@ class ReadPlanning(msgspec.Struct, frozen=True, kw_only=True):
     """What the planner has found out about an input. It is the internal part of a `ReadContext`."""
 
     scan_tasks: Callable[[int, ScanWork], int] | None = None  # Returns the task count for a scan of this many bytes.
+    # Given the rows of an input that is not files, returns the rows for each task, or 0 if `ReadContext.tasks` decides.
+    task_rows: Callable[[int], int] | None = None
     scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
     expected: ExpectedColumns = ExpectedColumns()
     has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
@@ -179,6 +182,14 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
 
 def planning_of(context: ReadContext) -> ReadPlanning:
     return context._planning
+
+
+def row_ranges(context: ReadContext, rows: int, tasks: int) -> Iterator[tuple[int, int]]:
+    """Return the first row and the end of each split: equal shares, unless a model needs whole batches."""
+    choose_rows = planning_of(context).task_rows
+    if choose_rows and (task_rows := choose_rows(rows)):
+        return pairwise([*range(0, rows, task_rows), rows])
+    return pairwise(rows * number // tasks for number in range(tasks + 1))
 
 
 def count_skipped_files(context: ReadContext, count: int) -> None:

@@ -140,6 +140,12 @@ class Application(Operator, frozen=True):
     limits: CallLimits | None = None
     policy: ErrorPolicy | None = None
 
+    may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
+
+    @property
+    def batch_rows(self) -> int:
+        return 1
+
     @property
     def functions(self) -> tuple[object, ...]:
         return (self.function,)
@@ -178,6 +184,8 @@ class Fused(msgspec.Struct, frozen=True, dict=True):
             stores_results=any(operator.stores_results for operator in self.operators),
             result_policy=self.result_policy,
             stops_early=any(operator.stops_early for operator in self.operators),
+            batch_rows=max((step.batch_rows for step in steps), default=1),
+            row_adding_steps=sum(step.may_yield for step in steps) + sum(step.shares_values for step in self.operators),
         )
 
     @property

@@ -90,7 +90,6 @@ class Apply(Application, frozen=True):
     """An operator that calls a function, a callable object or a class of the user. It may be async."""
 
     method: ClassVar[str]  # The name of the Dataset method, for messages.
-    may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
     dropped: ClassVar[tuple[object, ...]] = ()  # What to emit in place of a record that the error policy skips.
 
     def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
@@ -295,6 +294,10 @@ class MapBatches(Apply, frozen=True):
     method = "map_batches"
     takes = "batches"
     gives = "batches"
+
+    @property
+    def batch_rows(self) -> int:
+        return self.batch_size or 1
 
     def input_from(self, items: Iterator[Any], item_form: str) -> Iterator[TracedBatch]:
         """Regroup the input into batches of the size that the function expects."""

@@ -58,6 +58,8 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.
     stores_results: bool = False  # It ends with an expensive function, and passes its kept records to the next stage.
     result_policy: "ErrorPolicy | None" = None  # That of the user's function whose results it stores or writes.
+    batch_rows: int = 1  # The largest number of rows that one of `functions` asks to get in each call.
+    row_adding_steps: int = 0  # The steps of a fused chain that may give more rows than they take.
 
 
 def traits_of(function: object) -> FunctionTraits:

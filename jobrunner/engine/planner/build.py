@@ -312,6 +312,9 @@ class _StagePlanner:
         for stage in reducers:
             rule = self._rules.of(stage)
             if rule.is_for_expensive_calls and (tasks := rule.tasks_min(lambda: slots)):
+                if rule.model and rule.model.waits_on_disk and stage.is_spread:
+                    # These rows are at most those of the input, unless a join has multiplied them.
+                    tasks = max(tasks, min(STAGE_TASKS, divide_up(division.rows, rule.model.rows_max)))
                 self._tasks_min[stage.name] = min(tasks, settings.limits.tasks_max)
         self._tasks = self._count_tasks(split_counts)
 

@@ -5,6 +5,7 @@
     CSV whose sample has line breaks in quotes        TextRanges
     a small file, if a number of tasks is required    RecordShares   into equal shares of the records
     few row groups, read by a Python function         RecordShares
+    Parquet, whose tasks need a number of rows        RecordShares
     otherwise                                         None           at any byte, if the file is splittable
 
 A `TaskGoal` is a number of tasks that the user or the function needs (`RequiredTasks`), a number that would keep the
@@ -30,6 +31,7 @@ from jobrunner.engine.planner.task_goals import (
     TASK_BYTES_MIN,
     PreferredTasks,
     RequiredTasks,
+    RowsPerTask,
     SplitBySize,
     SplitRequest,
     TaskGoal,
@@ -73,6 +75,9 @@ class FileProbe(Protocol):
     def quotes_newlines(self, files: Sequence[InputFile], format: LineFormat) -> bool:
         """Return whether a sample of these files has a line break inside a field."""
 
+    def count_rows(self, files: Sequence[InputFile], workload: Workload) -> Sequence[int]:
+        """Return the number of rows to read from each file, which may be an estimate. Return none if it is unknown."""
+
 
 class CutChooser(msgspec.Struct, frozen=True):
     """Sets the cuts of one input's files, and marks the files that are not splittable. It modifies `entries`."""
@@ -103,7 +108,11 @@ class CutChooser(msgspec.Struct, frozen=True):
             self._mark_unsplittable(context)
 
         self._cut_around_quoted_newlines(goal)
-        if self._should_divide_row_groups(goal):
+        if isinstance(goal, RowsPerTask) and self.workload.scan and self.format.open_source().can_seek_to_row:
+            # Even a small file may have the rows that complete a batch.
+            for entry in self.entries:
+                entry.set_cut(RecordShares())
+        elif self._should_divide_row_groups(goal):
             for entry in self.entries:
                 if entry.is_splittable:
                     entry.set_cut(RecordShares())

@@ -15,7 +15,14 @@ import msgspec
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.read_context import opening_bytes
-from jobrunner.engine.planner.task_goals import PreferredTasks, RequiredTasks, SplitBySize, TaskGoal, bytes_to_split
+from jobrunner.engine.planner.task_goals import (
+    PreferredTasks,
+    RequiredTasks,
+    RowsPerTask,
+    SplitBySize,
+    TaskGoal,
+    bytes_to_split,
+)
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import FileRange, InputFile, RecordShares, SplitStarts, TextRanges
@@ -62,6 +69,8 @@ def pack_splits(
         splits = _splits_at_format_offsets(entries)
     elif isinstance(goal, SplitBySize):
         splits = _splits_by_size(entries, section)
+    elif isinstance(goal, RowsPerTask) and _can_cut_at_any_row(entries, format):
+        splits = _splits_by_rows(entries, goal)
     else:
         splits = _balanced_splits(entries, goal, section, is_file_a_record=isinstance(format, Files))
     files = {entry.index: entry.file for entry in entries}
@@ -109,6 +118,33 @@ def _ranges_by_size(entries: Sequence[FileToSplit], split_bytes: int) -> Iterato
                 yield head
             if piece.length:
                 yield piece
+
+
+def _can_cut_at_any_row(entries: Sequence[FileToSplit], format: FileInputFormat) -> bool:
+    return isinstance(format, Files) or all(isinstance(entry.file.cut, RecordShares) for entry in entries)
+
+
+def _splits_by_rows(entries: Sequence[FileToSplit], goal: RowsPerTask) -> Iterator[Split]:
+    split = Split()
+    split_rows = 0
+    for entry, rows in zip(entries, goal.file_rows, strict=True):
+        size = abs(entry.file.wanted_bytes)
+        start = 0
+        for row in range(goal.task_rows - split_rows, rows, goal.task_rows):
+            end = round(size * row / rows)
+            # A file may have fewer bytes than rows.
+            if start < end < size:
+                yield [*split, FileRange(entry.index, start, end - start)]
+                split = []
+                start = end
+
+        split.append(FileRange(entry.index, start, size - start))
+        split_rows = (split_rows + rows) % goal.task_rows
+        if rows and not split_rows:
+            yield split
+            split = []
+    if split:
+        yield split
 
 
 def _balanced_splits(

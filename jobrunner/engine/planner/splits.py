@@ -14,7 +14,14 @@ from msgspec.structs import replace
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.engine.planner.file_cuts import CutChooser, FileProbe, known_bytes
 from jobrunner.engine.planner.packing import FileToSplit, Split, pack_splits
-from jobrunner.engine.planner.task_goals import GoalChooser, RequiredTasks, SplitRequest, effective_settings
+from jobrunner.engine.planner.task_goals import (
+    GoalChooser,
+    RequiredTasks,
+    RowsPerTask,
+    SplitRequest,
+    effective_settings,
+)
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import FileRange, PlannedInput, file_bytes, files_among
 
@@ -26,6 +33,7 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     required_tasks: int = 0  # The number of map tasks that the user or the functions demand, over all inputs.
     has_whole_files: bool = False  # Some file cannot be cut.
     last_records: Sequence[int] = ()  # With `limit`, the number of records to read from each input's last split.
+    rows: int = 0  # The estimated number of rows, as far as it is known. It is counted only in a job with a model.
 
     @property
     def bytes(self) -> int:
@@ -51,6 +59,7 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     files = list[PlannedInput]()
     splits = list[list[Split]]()
     required_tasks = 0
+    rows = 0
     has_whole_files = False
     # A workload describes one input.
     for workload, inputs in zip(request.workloads, by_source, strict=True):
@@ -64,6 +73,11 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
 
         source_files = files_among(inputs)
         goal = goals.choose(source_files, workload)
+        file_rows = probe.count_rows(source_files, workload) if workload.counts_rows and source_files else ()
+        rows += sum(file_rows)
+        if isinstance(goal, RequiredTasks) and (task_rows := request.task_rows(workload, sum(file_rows), goal.count)):
+            goal = RowsPerTask(divide_up(sum(file_rows), task_rows), task_rows, file_rows)
+
         entries = [FileToSplit(index, file) for index, file in enumerate(source_files, start=len(files))]
         CutChooser(entries, workload, format, request, section, job_bytes, probe).choose(goal)
         splits.append(pack_splits(entries, format, goal, section))
@@ -73,7 +87,12 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
             required_tasks += goal.count
 
     return InputDivision(
-        files=files, splits=splits, section=section, required_tasks=required_tasks, has_whole_files=has_whole_files
+        files=files,
+        splits=splits,
+        section=section,
+        required_tasks=required_tasks,
+        has_whole_files=has_whole_files,
+        rows=rows,
     )
 
 

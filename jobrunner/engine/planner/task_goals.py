@@ -1,5 +1,6 @@
 """How many map tasks each input of a job gets, given its rule (see `task_rules.py`). The first matching row applies.
 
+the rows feed a model                 RowsPerTask     see `model_tasks.py`, if their number is known
 the rule has a minimum                RequiredTasks   at least that many, even for a small input
 a small input with `useful_tasks`     RequiredTasks   that many, up to two for each slot
 a dataset's Parquet files             PreferredTasks  a multiple of the slot count, if each task has enough to read
@@ -48,6 +49,13 @@ class RequiredTasks(msgspec.Struct, frozen=True):
     count: int
 
 
+class RowsPerTask(RequiredTasks, frozen=True):
+    """Tasks of `task_rows` each, from files that have about `file_rows`."""
+
+    task_rows: int
+    file_rows: Sequence[int]
+
+
 class PreferredTasks(msgspec.Struct, frozen=True):
     """A number of tasks that keeps the slots busy. Files are cut to reach it only where that is cheap and safe."""
 
@@ -89,6 +97,14 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
             # The inputs share the tasks.
             return divide_up(workload.rule.tasks, len(self.workloads))
         return workload.rule.tasks_min(self.usable_slots, input_bytes)
+
+    def task_rows(self, workload: Workload, rows: int, tasks: int) -> int:
+        """Return the rows in each task of an input that would otherwise get `tasks`, or 0 if rows do not decide."""
+        model = workload.rule.model
+        if model is None or self.has_custom_split_bytes:
+            return 0
+        tasks_max = max(1, self.tasks_max // TASKS_MAX_DIVISOR)
+        return model.task_rows(rows, tasks=tasks, slots=self.usable_slots(), tasks_max=tasks_max)
 
     def scan_tasks(self, input_bytes: int, work: ScanWork, *, calls_python: bool = False) -> int:
         """Return the number of tasks for a dataset's scan of Parquet files, given the default split size."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import unwrapped
@@ -15,6 +16,7 @@ from jobrunner.data.formats.source_kinds import MemorySource, QuerySource
 from jobrunner.engine.functions.traits import is_expensive, is_fused, traits_of, user_functions
 from jobrunner.engine.graph.limits import stage_request
 from jobrunner.engine.graph.stages import JobGraph, Source, Stage
+from jobrunner.engine.planner.model_tasks import ModelInput
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.spelling import option
@@ -43,6 +45,7 @@ class TaskRule(msgspec.Struct, frozen=True):
     reason: str = "by the size of the input"
     tasks: int = 0  # The number that is fixed or given. By size, a small input still has work for this many tasks.
     is_for_expensive_calls: bool = False  # Small partitions must then not be merged into fewer tasks.
+    model: ModelInput | None = None  # If set, and the number of rows is known, that decides.
 
     def tasks_min(self, slots: Callable[[], int], input_bytes: int | None = None) -> int | None:
         """Return the tasks that even a small input gets, or None if its size decides. `slots` may ask the masters."""
@@ -62,6 +65,12 @@ class TaskRules:
         self._reducers = reducers
         self.before_slow_setup = upstream_stages(graph, lambda stage: _has_slow_setup(stage.function))
         self._before_small_tasks = upstream_stages(graph, lambda stage: self._needs_small_tasks(stage, stage.function))
+
+        # For each stage, the first model among the later stages that have the same tasks.
+        self._later_models: dict[str, ModelInput] = {}
+        for stage in reversed(graph.stages):
+            if stage.parents and not stage.is_reduce and (model := self._model_input(stage, stage.function)):
+                self._later_models |= dict.fromkeys(stage.parents, replace(model, waits_on_disk=True))
 
     def of(self, stage: Stage, source: Source | None = None) -> TaskRule:
         """Return the rule of a stage, or of one of its sources. The first condition that holds decides."""
@@ -83,6 +92,9 @@ class TaskRules:
                 Sizing.GIVEN, f"as {option('mappers')} says", self._mappers, is_for_expensive_calls=is_small
             )
 
+        if is_small and (model := self._model_input(stage, function)):
+            reason = "ten for each slot, or by the number of rows, because of a model"
+            return TaskRule(Sizing.SMALL, reason, is_for_expensive_calls=True, model=model)
         if is_small:
             reason = "up to ten for each slot, because of an expensive function"
             return TaskRule(Sizing.SMALL, reason, is_for_expensive_calls=True)
@@ -98,6 +110,19 @@ class TaskRules:
         """Return whether a stage calls an expensive function, or one that needs a GPU."""
         functions: list[object] = [source.map for source in stage.sources] or [stage.function]
         return any(self._has_expensive_calls(stage, function) for function in functions)
+
+    def _model_input(self, stage: Stage, function: object) -> ModelInput | None:
+        """Describe the first model that gets a stage's rows: a function with GPUs, or with a setup in its own stage."""
+        traits = traits_of(function)
+        has_gpus = stage_request(stage.resources, self._graph.resources).milli_gpus > 0
+        has_own_stage = bool(stage.parents) and not stage.is_reduce and _has_slow_setup(function)
+        if (has_gpus or has_own_stage) and self._needs_small_tasks(stage, function):
+            # One of those steps is the model itself.
+            return ModelInput(traits.batch_rows, may_add_rows=traits.row_adding_steps > 1)
+        later = self._later_models.get(stage.name)
+        if later is not None and traits.row_adding_steps:
+            return replace(later, may_add_rows=True)
+        return later
 
     def _needs_small_tasks(self, stage: Stage, function: object) -> bool:
         """Return whether repeating the calls of a stage's function would cost much more than starting extra tasks.

@@ -29,6 +29,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     may_share_records: bool = True  # Several tasks may divide the records of a small file.
     scan: ScanWork | None = None  # Set if a dataset has read the Parquet footers of the input.
     is_narrowed: bool = False  # A dataset has found the columns of the input, and chosen some.
+    counts_rows: bool = False  # The tasks of this stage or a later one depend on the number of rows.
 
 
 def workloads_of(graph: JobGraph, mappers: int | None = None) -> list[Workload]:
@@ -36,6 +37,9 @@ def workloads_of(graph: JobGraph, mappers: int | None = None) -> list[Workload]:
     before_python = upstream_stages(graph, lambda stage: _calls_python(stage.function))
     # Each map task may write a file to every partition directory, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
+
+    models = (rules.of(stage).model for stage in graph.stages)
+    counts_rows = any(model and (model.waits_on_disk or model.batch_rows > 1) for model in models)
 
     workloads = []
     for stage in graph.stages:
@@ -64,6 +68,7 @@ def workloads_of(graph: JobGraph, mappers: int | None = None) -> list[Workload]:
                 may_share_records=calls_per_record or not needs_whole_files,
                 scan=scan_work_of(source.format),
                 is_narrowed=format is not source.format,
+                counts_rows=counts_rows,
             )
             workloads.append(workload)
     return workloads

@@ -199,6 +199,11 @@ def _splits(
         scan = snapshots.make_scan(pruned, files)
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
+        choose_rows = planning_of(context).task_rows
+        if choose_rows and files:
+            rows = table.estimate_work(files, columns).rows
+            if task_rows := choose_rows(rows):
+                tasks = -(-rows // task_rows)
         # Whether several tasks may share a row group.
         cuts_groups = tasks > 0
         if not tasks and files and scan_tasks is not None:

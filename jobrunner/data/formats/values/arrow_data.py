@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 from jobrunner.data.formats.dict_rows import repeated_name
 from jobrunner.data.formats.inputs import DataSource, FormatScan, InputFormat, ScanSelection, TableScan
 from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
-from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, planning_of, row_ranges
 from jobrunner.data.formats.scans import ScanFilter, TableSize
 from jobrunner.data.formats.source_kinds import MemorySource
 from jobrunner.support.errors import SpecError
@@ -76,7 +75,7 @@ class ArrowData(InputFormat):
         tasks = min(rows, max(1, context.tasks, tasks_for_size))
         if not tasks:
             return
-        for first, end in pairwise(rows * number // tasks for number in range(tasks + 1)):
+        for first, end in row_ranges(context, rows, tasks):
             batches = self.table.slice(first, end - first).to_batches(_BATCH_ROWS)
             yield InputSplit(f"rows[{first}:{end}]", bytes(_encode(batches, self.table.schema)))
 

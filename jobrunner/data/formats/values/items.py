@@ -11,13 +11,12 @@ import io
 import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from itertools import pairwise
 from types import FunctionType, ModuleType
 from typing import Any
 
 from jobrunner.data.formats.inputs import DataSource, InputFormat
 from jobrunner.data.formats.lazy_imports import pa, value_batches
-from jobrunner.data.formats.read_context import InputSplit, ReadContext
+from jobrunner.data.formats.read_context import InputSplit, ReadContext, row_ranges
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.source_kinds import MemorySource
 from jobrunner.support.dates import Standard
@@ -69,7 +68,7 @@ class Items(InputFormat):
         """Yield `context.tasks` splits with equal item counts, or more if they would exceed `context.split_bytes`."""
         count = len(self.items)
         tasks = max(1, min(context.tasks, len(self.items)))
-        for first, end in pairwise(count * number // tasks for number in range(tasks + 1)):
+        for first, end in row_ranges(context, count, tasks):
             position = first
             list_length = 1
             data = bytearray()
