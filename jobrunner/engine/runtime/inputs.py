@@ -263,6 +263,7 @@ def fetch_input(
             progress=task.progress,
             tracker=tracker,
             open_copy=open_copy,
+            may_map=stage.resources.milli_gpus > 0 and maps is not None and len(maps) == 1,  # A GPU waits for copies.
         )
         if edge.is_broadcast:
             fetched = fetch_broadcast(fetch, maps, needed=partial(_needed_broadcasts, plan, stage.name))

@@ -145,11 +145,18 @@ def test_failed_call_does_not_change_the_rows_of_the_next():
     assert bad["record"] == {"id": 1, "x": IMAGES[1, :1, :1].tolist()}
 
 
-def test_model_gets_full_batches_of_large_rows():
-    rows = rows_with(np.zeros((8, 1 << 18), np.uint8)).map_batches(
-        lambda batch: {"rows": [len(batch["x"])]}, 8, batch_format="numpy", gpus=1
-    )
-    assert rows.collect(**ONE_TASK, settings={"shuffle.buffer_bytes_max": 1 << 19}) == [{"rows": 8}]
+@pytest.mark.parametrize("settings", [{}, {"shuffle.buffer_bytes_max": 1 << 19}])
+@pytest.mark.parametrize("size", [2, 8])
+def test_model_gets_full_batches_of_large_rows_as_its_own(size, settings):
+    def model(batch):
+        batch["x"] += 1
+        return {"sums": [batch["x"].sum(axis=1)]}
+
+    values = np.arange(8 << 17).reshape(8, -1)
+    pq.write_table(pa.table({"id": range(8)}), "ids.parquet")
+    rows = jr.read_parquet("ids.parquet").map(lambda row: {"x": values[row["id"]]})
+    results = rows.map_batches(model, size, batch_format="numpy", gpus=1).collect(**ONE_TASK, settings=settings)
+    assert [row["sums"] for row in results] == (values + 1).sum(axis=1).reshape(-1, size).tolist()
 
 
 @pytest.mark.parametrize("schema", [None, {"id": pa.int64(), "x": TENSOR}])

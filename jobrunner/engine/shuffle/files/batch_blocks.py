@@ -29,10 +29,10 @@ from jobrunner.support.errors import TaskError
 # Consecutive frames are decoded into one batch up to this size, because later steps have a fixed cost for each column.
 _DECODED_COLUMN_BYTES = 1 << 16
 _DECODED_BYTES_MAX = 1 << 22
+_VIEWED_BYTES_MIN = 1 << 20  # A smaller frame is copied faster than Arrow can read from `_Pieces`.
 
 # An IPC message starts with a marker and the length of its metadata, of 4 bytes each. A prefix alone ends a stream.
 _MESSAGE_PREFIX_BYTES = 8
-_ALIGNMENT = 8
 
 _EXTENSION_KEY = b"ARROW:extension:name"
 
@@ -185,13 +185,27 @@ def _decode_layouts(schemas: bytes) -> list[_BatchLayout]:
     return [_layout_of(pa.ipc.read_schema(pa.py_buffer(message)), message) for message in messages]
 
 
+class _Pieces:
+    """A file of pieces that each hold whole IPC messages. Arrow reads views of them, where joining would copy them."""
+
+    closed = False
+
+    def __init__(self, *pieces: bytes | memoryview) -> None:
+        self._pieces = [memoryview(piece).cast("B") for piece in pieces]
+
+    def read(self, size: int) -> memoryview:
+        if not self._pieces[0] and len(self._pieces) > 1:
+            del self._pieces[0]
+        data = self._pieces[0][:size]
+        self._pieces[0] = self._pieces[0][size:]
+        return data
+
+
 def _decode(frames: list[Frame], layout: _BatchLayout) -> list[pa.RecordBatch]:
-    if not layout.is_flat and len(frames) == 1 and not frames[0].header.codec:
-        body = pa.py_buffer(frames[0].stored)
-        message = pa.ipc.read_message(body)
-        # Without dictionaries, which would come first, the batch can be a view. Kernels need aligned numbers.
-        if message.type == "record batch" and body.address % _ALIGNMENT == 0:
-            return [pa.ipc.read_record_batch(message, layout.schema)]
+    if not layout.is_flat and len(frames) == 1 and frames[0].header.size >= _VIEWED_BYTES_MIN:
+        file = pa.PythonFile(_Pieces(layout.message, frames[0].body()), mode="r")
+        options = pa.ipc.IpcReadOptions(use_threads=False, ensure_alignment=pa.ipc.Alignment.DataTypeSpecific)
+        return join_batches(list(pa.ipc.open_stream(file, options=options)))
     if not layout.is_flat:
         stream = pa.py_buffer(b"".join([layout.message, *(frame.body() for frame in frames)]))
         return join_batches(list(open_ipc_stream(stream)))

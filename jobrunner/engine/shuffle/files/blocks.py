@@ -12,6 +12,7 @@ rows, so agents can use it without pyarrow.
 """
 
 import contextlib
+import mmap
 import os
 import struct
 from collections.abc import Callable, Iterable, Iterator
@@ -327,6 +328,13 @@ class BlockReader:
     def block(self, index: BlockIndex, number: int) -> bytes:
         """Read and verify the block that is at position `number` of `index`."""
         data = self.read(index.offsets[number], index.lengths[number])
+        self._verify_checksum(crc32(data), index, number)
+        return data
+
+    def mapped(self, index: BlockIndex, number: int) -> memoryview:
+        """Like `block`, but return a view of the file, which outlives this reader. Block files never change."""
+        file = mmap.mmap(self._descriptor, 0, access=mmap.ACCESS_READ, trackfd=False)
+        data = memoryview(file)[index.offsets[number] :][: index.lengths[number]]
         self._verify_checksum(crc32(data), index, number)
         return data
 

@@ -149,6 +149,7 @@ class PartitionFetch(msgspec.Struct, kw_only=True, dict=True):
     progress: Callable[[], None] = lambda: None  # Called, possibly from other threads, whenever data arrives.
     tracker: OutputTracker | None = None
     open_copy: OpenCopy | None = None
+    may_map: bool = False  # See `local_runs`.
 
     def __post_init__(self) -> None:
         self.budget = _MemoryBudget(self.limits.fetch_bytes_max)
@@ -322,7 +323,8 @@ def _fetch_local(fetch: PartitionFetch, number: int) -> None:
     token = Token(fetch.outputs.token[number])
     path = block_file(str(fetch.blocks_root), fetch.attempt(number), token)
     try:
-        fetch.runs[number] = local_runs(path, fetch.partitions, fetch.outputs.digest[number], fetch.budget)
+        digest = fetch.outputs.digest[number]
+        fetch.runs[number] = local_runs(path, fetch.partitions, digest, fetch.budget, may_map=fetch.may_map)
         fetch.progress()
     except FileNotFoundError:
         fetch.lost[number] = LossReason(LossKind.MISSING, f"{path} does not exist")
@@ -330,8 +332,11 @@ def _fetch_local(fetch: PartitionFetch, number: int) -> None:
         fetch.lost[number] = LossReason(LossKind.CORRUPT, str(error))
 
 
-def local_runs(path: Path | str, partitions: range, digest: int, budget: _MemoryBudget) -> MapRuns:
-    """Verify some blocks of a file whose output must have `digest`. Raises CorruptData, FileNotFoundError."""
+def local_runs(path: Path | str, partitions: range, digest: int, budget: _MemoryBudget, *, may_map: bool) -> MapRuns:
+    """Verify some blocks of a file whose output must have `digest`. Raises CorruptData, FileNotFoundError.
+
+    With `may_map`, large blocks are mapped into memory, and not read twice. A process can map only so many.
+    """
     runs: MapRuns = {}
     with BlockReader(path) as file:
         index = file.index(partitions)
@@ -340,6 +345,9 @@ def local_runs(path: Path | str, partitions: range, digest: int, budget: _Memory
         for number, length in enumerate(index.lengths):
             if length and length <= _COPIED_BYTES_MAX and budget.take(length):
                 runs[partitions[number]] = BytesRun(file.block(index, number), file.name, schemas=index.schemas)
+                continue
+            if may_map and length > _COPIED_BYTES_MAX:
+                runs[partitions[number]] = BytesRun(file.mapped(index, number), file.name, schemas=index.schemas)
                 continue
             file.check(index, number)
             if length:
