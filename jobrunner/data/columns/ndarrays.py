@@ -135,7 +135,9 @@ def flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) -
     items = column.drop_null()
     rows = len(items)
     for length in shape:
-        if not is_list(items.type) or items.null_count or np.any(_lengths(items) != length):
+        # If the size is fixed, one list tells it. An image has one for each pixel.
+        checked = items[:1] if pa.types.is_fixed_size_list(items.type) else items
+        if not is_list(items.type) or items.null_count or np.any(_lengths(checked) != length):
             raise field_error(path, f"a value does not have the shape {shape} of the declared tensor")
         items = items.flatten()
 
