@@ -8,7 +8,8 @@ from pathlib import Path
 
 from benchmarks.runner.definition import CPUS, ROOT, Peer
 
-_ARROW = ("pyarrow==27.0.0", "numpy==2.6.0")
+NUMPY = "numpy==2.6.0"
+_ARROW = ("pyarrow==27.0.0", NUMPY)
 PANDAS = "pandas==3.1.2"
 _PANDAS = (*_ARROW, PANDAS)
 _MAVEN = ("java", "javac", "mvn")
@@ -138,18 +139,18 @@ def dask_client():
 
 
 @contextmanager
-def ray_cluster(cpus: int = CPUS) -> Iterator[None]:
+def ray_cluster(cpus: int = CPUS, gpus: int | None = None) -> Iterator[None]:
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     import ray
 
-    with ray.init(address="local", num_cpus=cpus, include_dashboard=False):
+    with ray.init(address="local", num_cpus=cpus, num_gpus=gpus, include_dashboard=False):
         yield
 
 
 @contextmanager
-def ray_data(cpus: int = CPUS):
+def ray_data(cpus: int = CPUS, gpus: int | None = None):
     """Start Ray, and yield the module `ray.data`."""
-    with ray_cluster(cpus):
+    with ray_cluster(cpus, gpus):
         import ray.data
 
         context = ray.data.DataContext.get_current()

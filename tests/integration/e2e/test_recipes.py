@@ -15,7 +15,6 @@ from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,6 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 from deltalake import DeltaTable
-from PIL import Image
 
 import jobrunner as jr
 from jobrunner.cluster.directory import free_ports
@@ -211,11 +209,10 @@ def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
-def test_images_get_thumbnails(tmp_path: Path) -> None:
+def test_images_are_classified(tmp_path: Path) -> None:
     read(RECIPES / "images.md", tmp_path)
-    rows = pyarrow.parquet.read_table(tmp_path / "thumbnails").to_pylist()
-    sizes = {Path(row["path"]).name: Image.open(BytesIO(row["thumbnail"])).size for row in rows}
-    assert sizes == {"sky.png": (32, 64), "sunset.jpg": (64, 48)}
+    rows = pyarrow.parquet.read_table(tmp_path / "labels").to_pylist()
+    assert {Path(row["path"]).name: row["label"] for row in rows} == {"sky.png": "blue", "sunset.jpg": "red"}
 
 
 @pytest.mark.extended
