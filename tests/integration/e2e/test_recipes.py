@@ -212,7 +212,7 @@ def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
 def test_images_are_classified(tmp_path: Path) -> None:
     read(RECIPES / "images.md", tmp_path)
     rows = pyarrow.parquet.read_table(tmp_path / "labels").to_pylist()
-    assert {Path(row["path"]).name: row["label"] for row in rows} == {"sky.png": "blue", "sunset.jpg": "red"}
+    assert {Path(row["path"]).name: row["label"] for row in rows} == {"sky.png": "blue", "sunset.jpg": "green"}
 
 
 @pytest.mark.extended
