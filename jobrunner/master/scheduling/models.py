@@ -159,10 +159,9 @@ def unstarted_models(state: MasterState) -> Iterator[tuple[JobRecord, StageRecor
     for job in state.started.values():
         for name in job.graph.models:
             stage = job.stages[name]
-            inlet = stage.index.inlet
-            if inlet is None or stage.started or job.phase != JobPhase.RUNNING or not _will_overlap(job, stage):
+            if stage.started or job.phase != JobPhase.RUNNING or not _will_overlap(job, stage):
                 continue
-            if job.stages[inlet.producer].started and not job.incomplete_parents(stage):
+            if job.may_be_loaded(stage) and not job.incomplete_parents(stage):
                 yield job, stage
 
 

@@ -342,7 +342,12 @@ class JobRecord(msgspec.Struct, dict=True):
     def has_overlapping_model(self) -> bool:
         """True while a stage that may hold a model waits for input or for its reader from time to time."""
         models = (self.stages[name] for name in self.graph.models)
-        return any(stage.is_pipelined and stage.started and not stage.complete for stage in models)
+        return any(stage.is_pipelined and self.may_be_loaded(stage) and not stage.complete for stage in models)
+
+    def may_be_loaded(self, model: StageRecord) -> bool:
+        """Return whether a stage has started, or the one that it overlaps, which makes workers preload it."""
+        inlet = model.index.inlet
+        return bool(model.started or (inlet is not None and self.stages[inlet.producer].started))
 
     @property
     def state(self) -> JobState:
