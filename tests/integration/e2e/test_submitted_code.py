@@ -11,7 +11,7 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-from jobrunner import JobHandle, open_output
+from jobrunner import JobHandle, TaskError, open_output
 from jobrunner.engine.shipping.loading.environment import run_uv
 from jobrunner.testing import LocalCluster
 from tests.support.clusters.crash_cluster import LONG_LEASES
@@ -93,6 +93,16 @@ def test_side_files_are_beside_a_job_file_and_its_modules(project: Project) -> N
         "job = Job(map=words, files=['stop.txt', 'data'])\n"
     )
     assert project.run(job) == ["the\tthe the ann"]
+
+
+def test_file_that_would_be_lost_with_the_copy_of_a_directory_is_refused(project):
+    project.write("stop.txt", "the")
+    job = (
+        "from pathlib import Path\nfrom jobrunner import Job\n"
+        "job = Job(map=lambda line: [(line, Path(__file__).with_name('note').write_text(line))], files=['stop.txt'])\n"
+    )
+    with pytest.raises(TaskError, match="PermissionError"):
+        project.run(job)
 
 
 PRICES = """

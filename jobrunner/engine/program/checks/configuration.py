@@ -63,7 +63,7 @@ def refuse_lost_configuration(reach: Reach, functions: list[object], files: Prog
                 raise SpecError(
                     f"{module.file}, line {setting.line}: {setting.target} would not apply in tasks, because workers "
                     "cannot import a file that starts its job outside a main guard; start the job under "
-                    '`if __name__ == "__main__":`, or move the line into your function'
+                    '`if __name__ == "__main__":` and leave this line above it, or move the line into your function'
                 )
 
 

@@ -10,6 +10,7 @@ libraries. The symlinks keep other relative paths working.
 """
 
 import contextlib
+import errno
 import os
 import sys
 import tarfile
@@ -18,11 +19,13 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.engine.functions.context import set_files
 from jobrunner.engine.shipping.bundle import PackageFiles, SideFile
+from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.system.files import make_directories, remove_tree
 
@@ -50,6 +53,21 @@ def enter_packages(packages: PackageFiles, code_file: str) -> None:
     package_copy.side_files_directory = os.path.realpath(f"{code_file}.files")
     _extract(package_copy.directory, partial(_write_packages, packages))
     sys.path.insert(0, os.path.join(package_copy.directory, ".metadata"))  # For importlib.metadata.
+    # Permissions do not stop root, whose files would be lost with the copy.
+    if packages.directories and os.geteuid() == 0:
+        audit.listen(["open", "os.mkdir"], _refuse_new_file_in_copy)
+
+
+def _refuse_new_file_in_copy(event: str, arguments: tuple[Any, ...]) -> None:
+    creates = event == "os.mkdir" or arguments[-1] & os.O_CREAT
+    if not creates or isinstance(arguments[0], int):
+        return
+    path = os.fsdecode(arguments[0])
+    if not path.startswith(package_copy.directory) or os.path.lexists(path):
+        return
+    # A subdirectory may be a link to the original.
+    if os.path.realpath(path).startswith(package_copy.directory):
+        raise PermissionError(errno.EACCES, "with files=, __file__ is in a read-only copy of its directory", path)
 
 
 def _write_packages(packages: PackageFiles, directory: str) -> None:
