@@ -3,7 +3,10 @@
 import dataclasses
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import numpy as np
 
 # A row's values by field name. If the row is a dict, the names may be of any type.
 Fields = dict[object, object]
@@ -13,6 +16,36 @@ class Float32(float):
     """A float that came from a float32 column. It exists only between a dataset's own operators."""
 
     __slots__ = ()
+
+
+class MarkedArray:
+    """A cell of a column of arrays. Like `Float32`, it exists only between a dataset's own operators. It never changes.
+
+    It stands for nested lists, which would lose the dtype, and need an object for each number. Materialized datasets
+    store its pickle.
+    """
+
+    __slots__ = ("data", "dtype", "is_stacked", "shape")
+
+    def __init__(self, data: bytes, dtype: str, shape: tuple[int, ...], is_stacked: bool) -> None:
+        self.data = data
+        self.dtype = dtype
+        self.shape = shape
+        self.is_stacked = is_stacked  # Whether the lists of its column have fixed sizes.
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return MarkedArray, (self.data, self.dtype, self.shape, self.is_stacked)
+
+    def __repr__(self) -> str:
+        return repr(self.tolist())
+
+    def to_numpy(self) -> "np.ndarray":
+        import numpy as np
+
+        return np.ndarray(self.shape, self.dtype, self.data)
+
+    def tolist(self) -> list[Any]:
+        return list(self.to_numpy().tolist())
 
 
 class MapDict(dict[Any, Any]):

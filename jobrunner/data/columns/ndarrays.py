@@ -5,6 +5,8 @@
            ──► held_arrays ────► numbers and shapes ────────┼───► stack_of ──► one array, if the rows have one shape
     a stack ─► fixed_lists ────► lists of fixed sizes ──────┘
 
+    lists ───► marked_arrays ──► values that cross a shuffle of rows without a schema ──► column_of_marked ──► lists
+
 Held arrays exist only on the way from rows to a function with NumPy or pandas batches, and never reach an output.
 Their type is the same for all shapes, so batches can be regrouped before it is decided what is stacked.
 """
@@ -31,6 +33,7 @@ from jobrunner.data.columns.arrow import (
     validity,
     validity_bitmap,
 )
+from jobrunner.data.columns.fields import MarkedArray
 from jobrunner.data.columns.torch_tensors import as_array_if_tensor
 from jobrunner.data.columns.types import contains_type, field_error, is_list, is_number, is_tensor
 
@@ -104,6 +107,16 @@ def fixed_lists(items: pa.Array, shape: Sequence[int]) -> pa.Array:
             # Parquet cannot read lists of the fixed size 0.
             items = _lists(np.zeros(shape[:axis], np.int64).ravel(), items)
     return items
+
+
+def column_of_marked(marks: Sequence[MarkedArray]) -> pa.Array | None:
+    """Undo `marked_arrays`. Return None if the arrays differ in their dtypes or numbers of axes."""
+    arrays = list(map(MarkedArray.to_numpy, marks))
+    if len(axes_of_alike(arrays)) != 1:
+        return None
+    if all(mark.is_stacked and mark.shape == marks[0].shape for mark in marks):
+        return fixed_lists(_joined_numbers(arrays), (len(marks), *marks[0].shape))
+    return nested_lists(arrays)
 
 
 def tensor_shape(tensor: pa.FixedShapeTensorType) -> tuple[int, ...]:
@@ -190,6 +203,28 @@ def has_arrays(data_type: pa.DataType) -> bool:
         return True
     has_matrices = contains_type(data_type, lambda inner: _axes_of(inner) > 1)
     return has_matrices and (is_list(data_type) or pa.types.is_struct(data_type))
+
+
+def needs_marks(data_type: pa.DataType) -> bool:
+    """Return True for lists of numbers, except for the plain vectors whose Python values get the same type again."""
+    is_plain = pa.types.is_list(data_type) and data_type.value_type in (pa.bool_(), pa.int64(), pa.float64())
+    return _axes_of(data_type) > 0 and not is_plain
+
+
+def marked_arrays(column: pa.Array) -> tuple[dict[int, MarkedArray], pa.Array]:
+    """Return the cells that are rectangular and have no None, by row, and the column with nulls in their places."""
+    is_array = array_of_numbers(column.is_valid()).copy()
+    _, is_even, _ = _measured(column.drop_null())
+    is_array[np.flatnonzero(is_array)] = is_even
+
+    is_stacked = not contains_type(column.type, lambda inner: is_list(inner) and not hasattr(inner, "list_size"))
+    arrays = cells_of(column.filter(flat_column(is_array)))
+    marks = (MarkedArray(array.tobytes(), array.dtype.str, array.shape, is_stacked) for array in arrays)
+    others = pa.nulls(len(column))
+    # The nulls of fixed-size lists take as much memory as the arrays.
+    if not is_even.all():
+        others = column.take(array_of(np.arange(len(column)), pa.int64(), ~is_array))
+    return dict(zip(np.flatnonzero(is_array).tolist(), marks, strict=True)), others
 
 
 def _lengths(lists: pa.Array) -> Integers:

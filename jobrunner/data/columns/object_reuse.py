@@ -29,7 +29,7 @@ from uuid import UUID
 
 import numpy as np
 
-from jobrunner.data.columns.fields import as_written_row
+from jobrunner.data.columns.fields import MarkedArray, as_written_row
 from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.support.errors import TaskError
 
@@ -52,7 +52,7 @@ _SIZED_CONTAINERS_MAX = 256
 _SHARED = (type, ModuleType, FunctionType, Enum)
 
 # Their instances are not copied, which would call a subclass's constructor again.
-_SCALAR_BASES = (str, bytes, Enum, UUID, Number)
+_SCALAR_BASES = (str, bytes, Enum, UUID, Number, MarkedArray)
 
 
 class RefilledList(TaskError):

@@ -45,7 +45,7 @@ from jobrunner.data.columns.arrow import (
     text_column,
 )
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.fields import Float32, MapDict, as_written_row
+from jobrunner.data.columns.fields import Float32, MapDict, MarkedArray, as_written_row
 from jobrunner.data.columns.inference import UNDECODABLE_TEXT
 from jobrunner.data.columns.metadata import metadata_of, with_metadata
 from jobrunner.data.columns.missing_text import is_text_with_nans, without_nans
@@ -92,7 +92,7 @@ _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
 _NUMBER_TYPE_NAMES = {pa.type_for_alias(name).id: name for name in _NARROW_TYPES}
 _NUMBER_TYPE_NAMES |= {pa.int64().id: "int", pa.float64().id: "float"}
-_SCALARS = IMMUTABLE | NUMPY_SCALARS
+_SCALARS = IMMUTABLE | NUMPY_SCALARS | {MarkedArray}
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _DEFAULT_DECIMAL = inference.scalar_arrow_type(f"decimal {SCALE}")
@@ -432,6 +432,10 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
         return struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
+
+    if kind is MarkedArray:
+        column = ndarrays.column_of_marked(values) if target is None else None
+        return column_of(list(map(MarkedArray.to_numpy, values)), target, path) if column is None else column
 
     if kind in NUMPY_SCALARS:
         return _numbers(np.array(values, kind))

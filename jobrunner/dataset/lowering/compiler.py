@@ -56,6 +56,7 @@ from jobrunner.dataset.operators.functions import RecordsToBatches
 from jobrunner.dataset.operators.materialized import EncodeBatches, EncodeRecords, StoreFields
 from jobrunner.dataset.operators.output import BatchesToCount, BatchesToOutput, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.operators.records.columns import ChunksToOutput, JsonToOutput
+from jobrunner.dataset.operators.records.known_types import UnmarkForBatches
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
 from jobrunner.dataset.plan.filter_digests import filter_digests
@@ -460,7 +461,7 @@ class Compiler:
             return branch
         if branch.gives_batches or branch.resources in ((), (node.resources,)):
             return branch
-        unmarked = self._record_planner.types.unmarked(node.inputs[0], branch)
+        unmarked = self._record_planner.types.unmarked(node.inputs[0], branch, UnmarkForBatches)
         return unmarked.then(RecordsToBatches(None, holds_arrays=node.batch_format in ARRAY_FORMATS))
 
     def _compile(self, node: Node) -> None:

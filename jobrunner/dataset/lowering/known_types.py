@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence, Set
 from functools import cached_property
 from itertools import product
 
-from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.data.formats.lazy_imports import arrow_types, ndarrays, pa
 from jobrunner.dataset.expressions.tree import Call, columns_in, walk
 from jobrunner.dataset.lowering.branches import Branch
 from jobrunner.dataset.operators.chain import ToTypedRows
@@ -21,10 +21,12 @@ from jobrunner.dataset.operators.records.known_types import (
     ToKnownTypes,
     ToMarkedRows,
     UnmarkFloats,
+    UnmarkForBatches,
+    UnmarkForText,
 )
 from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.plan.lineage import COPYING, Derivation, RowSchema
-from jobrunner.dataset.plan.nodes import output_of, restored_fields
+from jobrunner.dataset.plan.nodes import MapNode, output_of, restored_fields
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 
 # The values of these types get them again without help.
@@ -45,7 +47,8 @@ class TypeKeeper:
         if stored_depth := restored_fields(edge.node).mark_depth:
             self._depths[edge.node] = stored_depth
         if edge.lineage.is_opaque:
-            return self.unmarked(edge.source, branch)
+            takes_batches = isinstance(edge.node, MapNode) and edge.node.method == "map_batches"
+            return self.unmarked(edge.source, branch, UnmarkForBatches if takes_batches else UnmarkFloats)
 
         schema = self._plan.row_schemas[edge.source]
         floats = self._forgotten_floats(edge)
@@ -58,7 +61,7 @@ class TypeKeeper:
         moves_marks = depth > 0 and needs_rows
         if not branch.gives_batches:
             branch = branch.then(MarkFloats(floats)) if floats else branch
-        elif zones or moves_marks or (moves_rows and schema.is_open):
+        elif zones or moves_marks or (moves_rows and (schema.is_open or self._has_arrays_to_mark(edge))):
             depth = max(depth, 1)
             branch = branch.then(ToMarkedRows(depth))
         elif moves_rows and arrow_types.contains_type(pa.struct(schema.types), arrow_types.is_float32_vector):
@@ -68,6 +71,11 @@ class TypeKeeper:
             self._depths[edge.node] = max(depth + _added_levels(edge), self.mark_depth(edge.node))
         return branch.then(CheckZones(zones, edge.node.call.method)) if zones else branch
 
+    def _has_arrays_to_mark(self, edge: PlanEdge) -> bool:
+        """Return whether a typed input has arrays, and no schema will restore their type for a later batch."""
+        types = self._plan.row_schemas[edge.source].types.values()
+        return not self._plan.is_typed(edge.node) and any(map(ndarrays.needs_marks, types))
+
     def has_marks(self, node: Node) -> bool:
         return self.mark_depth(node) > 0
 
@@ -75,16 +83,18 @@ class TypeKeeper:
         """Return the length of the longest path to a mark in a node's records, or 0 if they have none."""
         return self._depths.get(node, 0)
 
-    def unmarked(self, node: Node, branch: Branch) -> Branch:
+    def unmarked(self, node: Node, branch: Branch, unmark: type[UnmarkFloats] = UnmarkFloats) -> Branch:
         """Prepare the records of a node for the user's code."""
         depth = self.mark_depth(node)
-        return branch.then(UnmarkFloats(depth)) if depth and not branch.gives_batches else branch
+        return branch.then(unmark(depth)) if depth and not branch.gives_batches else branch
 
     def at_untyped_sink(self, node: Node, branch: Branch, *, is_text: bool) -> Branch:
         """Mark every float32 for a text format, which writes it with fewer digits. Any other sink gets no marks."""
         if not is_text:
             return self.unmarked(node, branch)
 
+        if not branch.gives_parsed_json:
+            branch = self.unmarked(node, branch, UnmarkForText)
         types = self._plan.row_schemas[node].types
         floats = tuple(path for name in types for path in float32_paths(types[name], (name,)))
         return branch.then(MarkFloats(floats)) if floats and not branch.gives_batches else branch

@@ -117,7 +117,7 @@ class RecordPlanner:
             case nodes.UnionNode():
                 return [branch for branches in inputs for branch in branches]
             case nodes.LimitNode():
-                return [first_records(self.stages, inputs[0], node)]
+                return [first_records(self.stages, self.types.in_one_form(node, inputs[0]), node)]
             case nodes.RepartitionNode():
                 return self.repartition(node, inputs[0])
             case nodes.StoreNode():

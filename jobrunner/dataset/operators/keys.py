@@ -11,7 +11,7 @@ from types import NoneType
 from typing import Any
 from uuid import UUID
 
-from jobrunner.data.columns.fields import MapDict, as_row
+from jobrunner.data.columns.fields import MapDict, MarkedArray, as_row
 from jobrunner.support.dates import Standard
 from jobrunner.support.encoding.missing_values import is_missing
 
@@ -26,6 +26,8 @@ def canonical(key: object) -> object:
     """Normalize a key: missing values of pandas and NumPy become None, and ambiguous datetimes get fixed offsets."""
     if isinstance(key, tuple):
         return _map_tuple(canonical, key)
+    if type(key) is MarkedArray:
+        key = key.tolist()
     if is_missing(key):
         return None
     return with_fixed_offsets(key)
@@ -147,6 +149,8 @@ def as_shuffle_key(value: Any) -> object:
         return ("tuple", *map(as_shuffle_key, value))
     if isinstance(value, list):
         return ("list", *map(as_shuffle_key, value))
+    if type(value) is MarkedArray:
+        return as_shuffle_key(value.tolist())
     # As in a column, the order of the entries counts, and so do those with None.
     if type(value) is MapDict:
         return as_shuffle_key(list(value.items()))

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from PIL import Image
 
 import jobrunner as jr
 from jobrunner.data.columns import ndarrays
+from jobrunner.data.columns.fields import MarkedArray
 from jobrunner.data.columns.rows import capture_row
 from jobrunner.data.formats.values.batches import batches_of
 from jobrunner.dataset.expressions.frames import batches_in, to_batch_format
@@ -70,8 +72,9 @@ def random_arrays(random):
 
 
 def through_parquet(rows):
-    rows.write_parquet("stored", mode="overwrite", **ONE_TASK)
-    return jr.read_parquet("stored")
+    output = f"stored{len(list(Path().iterdir()))}"
+    rows.write_parquet(output, **ONE_TASK)
+    return jr.read_parquet(output)
 
 
 STEPS = {
@@ -110,6 +113,77 @@ def test_random_arrays_survive_random_paths(seed):
     if batch_format == "numpy" and set(steps) <= {"filter", "repartition", "sort"}:
         shapes = [{getattr(value, "shape", None) for value in batch} for batch in batches for _ in batch]
         assert got["is_stacked"] == [len(found) == 1 and None not in found for found in shapes]
+
+
+def ids(count=9):
+    return jr.from_items([{"id": number} for number in range(count)])
+
+
+def from_batches(column):
+    return ids(1).map_batches(lambda batch: {"id": np.arange(len(column)), "x": column})
+
+
+MOVES = {
+    "shuffle": lambda rows: rows.shuffle(seed=1),
+    "join": lambda rows: rows.join(ids(), on="id"),
+    "right side": lambda rows: ids().join(rows, on="id"),
+    "distinct": lambda rows: rows.distinct(),
+    "union": lambda rows: rows.union(rows).distinct("id"),
+    "union with records": lambda rows: rows.union(ids().filter(lambda row: False)).limit(9),
+    "filter": lambda rows: rows.filter(jr.col("id") >= 0),
+    "function": lambda rows: rows.filter(lambda row: row["x"] is None or isinstance(row["x"], list)),
+    "column": lambda rows: rows.with_columns(y=jr.col("id") + 1),
+    "expression": lambda rows: rows.with_columns(x=jr.when(jr.col("id") > 0).then(jr.col("x")).otherwise(jr.col("x"))),
+    "materialize": lambda rows: rows.materialize(**ONE_TASK),
+    "parquet": through_parquet,
+}
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_random_arrays_from_batches_are_the_same_after_random_shuffles(seed):
+    random = Random(seed)
+    values, shape = random_arrays(random)
+    can_stack = shape and all(value is not None for value in values)
+    direct = from_batches(np.stack(values) if can_stack and random.random() < 0.8 else values)
+    moves = random.sample(list(MOVES), random.randint(0, 3))
+    moved = direct
+    for move in moves:
+        moved = MOVES[move](moved)
+    moved = moved.sort("id").select("x")
+    direct = direct.select("x")
+
+    options = random.choice([{}, {"gpus": 1}, {"batch_format": "pandas"}])
+    seen = seen_by_model(moved, 9, **options)
+    assert seen == seen_by_model(direct, 9, **options), (moves, options)
+    assert seen["seen"] == described(values), (moves, options)
+    assert through_parquet(moved).to_arrow(**ONE_TASK) == through_parquet(direct).to_arrow(**ONE_TASK), moves
+    assert moved.map(repr).collect(**ONE_TASK) == direct.map(repr).collect(**ONE_TASK), moves
+
+
+def test_shuffled_arrays_are_not_taken_apart(monkeypatch):
+    monkeypatch.delattr(MarkedArray, "tolist")
+    rows = from_batches(IMAGES).shuffle(seed=1).join(ids(), on="id").sort("id")
+    assert seen_by_model(rows)["seen"] == seen_by_model(through_parquet(rows))["seen"] == described(IMAGES)
+
+
+def test_shuffled_arrays_are_lists_for_text_keys_and_reducers():
+    rows = from_batches(np.full((2, 1, 2), 0.1, np.float32)).sort(lambda row: len(row["x"]))
+    rows.select("x").write_json("out", **ONE_TASK)
+    assert jr.read_json("out").collect(**ONE_TASK) == [{"x": [[0.1, 0.1]]}] * 2
+    assert rows.aggregate(kinds=jr.CountDistinct("x")).collect(**ONE_TASK) == [{"kinds": 1}]
+    assert rows.explode("x").to_arrow(**ONE_TASK)["x"].type == pa.list_(pa.float32(), 2)
+
+
+@pytest.mark.parametrize("kind", [pa.list_, pa.large_list])
+@pytest.mark.parametrize("cells", [[[[1, 2]], [[1], [2, 3]], [[1, None]], None, [], [[]]], [None], [[None]]])
+def test_lists_that_are_no_arrays_cross_a_shuffle_beside_those_that_are(cells, kind):
+    rows = from_batches(pa.array(cells, kind(kind(pa.uint8())))).sort("id")
+    assert [row["x"] for row in rows.collect(**ONE_TASK)] == rows.to_arrow(**ONE_TASK)["x"].to_pylist() == cells
+
+
+def test_mean_of_lists_names_the_remedy():
+    with pytest.raises(jr.TaskError, match=r"to add vectors, declare a pyarrow\.fixed_shape_tensor"):
+        from_batches(IMAGES).aggregate(mean=jr.Mean("x")).collect(**ONE_TASK)
 
 
 @pytest.mark.parametrize("options", [{}, {"gpus": 1}])

@@ -19,7 +19,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
 from jobrunner.data.columns.conversion import conform, first_failure
-from jobrunner.data.columns.fields import MapDict
+from jobrunner.data.columns.fields import MapDict, MarkedArray
 from jobrunner.data.columns.inference import datetime_types, type_of
 from jobrunner.data.columns.missing_text import is_text_with_nans, without_nans
 from jobrunner.data.columns.ndarrays import as_ndarrays, axes_of_alike, held_arrays
@@ -222,6 +222,8 @@ def _is_homogeneous(values: Sequence[Any]) -> bool:
         return all(map(_is_homogeneous, _columns_of_dicts(non_null).values()))
     if kind in (list, tuple):
         return _is_homogeneous(list(chain.from_iterable(non_null)))
+    if kind is MarkedArray:
+        return len({(value.dtype, len(value.shape)) for value in non_null}) == 1
     if kind is np.ndarray:
         return non_null[0].dtype != object and len({(value.dtype, value.ndim) for value in non_null}) == 1
     return kind is not complex and _is_homogeneous(list(map(plain_copy, non_null)))

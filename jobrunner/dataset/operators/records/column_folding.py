@@ -24,6 +24,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import Integers, batch_of, binary_column, decoded, number_column, numbers_of, pieces
+from jobrunner.data.columns.fields import MarkedArray
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable, item_bytes
 from jobrunner.dataset.operators.chain import OnBatches, Operator, slices_of
 from jobrunner.dataset.operators.keys import CANONICAL_TYPES, with_original_zones
@@ -272,6 +273,9 @@ class FoldColumns(Operator, frozen=True):
         if isinstance(column, ValueColumn):
             if result.is_custom and self.inputs.mark_depth:
                 column = ValueColumn([unmarked_value(value, self.inputs.mark_depth) for value in column.values()])
+            elif self.inputs.mark_depth and MarkedArray in column.classes:
+                # The built-in reducers compare and count lists.
+                column = ValueColumn([unmarked_value(value, 0, frozenset({MarkedArray})) for value in column.values()])
             if (result.field or not result.keeps_none) and any(map(may_be_missing, column.classes - CANONICAL_TYPES)):
                 column = ValueColumn([None if is_missing(value) else value for value in column.values()])
 

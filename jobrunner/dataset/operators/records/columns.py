@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Self
 
 from msgspec.structs import replace
 
-from jobrunner.data.columns.fields import Fields, as_row
+from jobrunner.data.columns.fields import Fields, MarkedArray, as_row
 from jobrunner.data.formats.lazy_imports import arrow, np, object_reuse, pa
 from jobrunner.dataset.expressions.tree import Expression, columns_in, field_path
 from jobrunner.dataset.operators.chain import Operator
 from jobrunner.dataset.operators.fields import FieldReader, blame
 from jobrunner.dataset.operators.output import ToOutput, row_or_pair
 from jobrunner.dataset.operators.records.copies import copied_lists
-from jobrunner.dataset.operators.records.float_marks import marked_items
+from jobrunner.dataset.operators.records.float_marks import items_of, marked_items
 from jobrunner.dataset.plan.graph import Projection
 from jobrunner.engine.runtime.progress import Steps
 from jobrunner.support.encoding.missing_values import is_missing
@@ -229,6 +229,8 @@ class Explode(Operator, frozen=True):
     def _items_of(self, value: Any, chunk: "Chunk", row: int) -> Iterable[object]:
         if value is None or is_missing(value):
             return ()
+        if type(value) is MarkedArray:
+            value = items_of(value)
         if not (isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0):
             raise chunk.blame(self._not_a_list_error(value), row)
 

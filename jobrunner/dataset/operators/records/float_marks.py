@@ -1,4 +1,7 @@
-"""Marking Python floats that came from float32 columns, and removing the marks. `known_types.py` has the operators."""
+"""Marking Python floats that came from float32 columns, and removing those marks and `MarkedArray`s.
+
+`known_types.py` has the operators.
+"""
 
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -6,13 +9,14 @@ from functools import reduce
 from math import isnan
 from typing import Any
 
-from jobrunner.data.columns.fields import Float32
+from jobrunner.data.columns.fields import Float32, MarkedArray
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
 
 # A column's name, and then those of struct fields. It passes through lists.
 FieldPath = tuple[str, ...]
 
-_MAY_HOLD_MARKS = frozenset({Float32, dict, list, tuple})
+ALL_MARKS: frozenset[type] = frozenset({Float32, MarkedArray})
+_MAY_HOLD_MARKS = ALL_MARKS | {dict, list, tuple}
 
 
 def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:
@@ -69,21 +73,39 @@ def marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> Ite
     return (reduce(marked_at, nested_paths, _marked(record, names)) for record in records)
 
 
-def unmarked_value(value: Any, depth: int) -> Any:
+def _lists_of(array: MarkedArray) -> list[Any]:
+    """Return the value that `ToTypedRows` gives for the same cell."""
+    return _float32_lists(array.tolist(), len(array.shape)) if array.dtype == "<f4" else array.tolist()
+
+
+def items_of(array: MarkedArray) -> list[Any]:
+    """Return the parts along the first axis. Those that are arrays stay marked."""
+    if len(array.shape) == 1:
+        return _lists_of(array)
+    return [MarkedArray(part.tobytes(), array.dtype, part.shape, array.is_stacked) for part in array.to_numpy()]
+
+
+def _float32_lists(lists: list[Any], axes: int) -> list[Any]:
+    return arrow.Float32List(lists) if axes == 1 else [_float32_lists(item, axes - 1) for item in lists]
+
+
+def unmarked_value(value: Any, depth: int, marks: frozenset[type] = ALL_MARKS) -> Any:
     if depth and type(value) is dict:
-        return {name: unmarked_value(item, depth - 1) for name, item in value.items()}
+        return {name: unmarked_value(item, depth - 1, marks) for name, item in value.items()}
     if depth and type(value) in (list, tuple) and not _MAY_HOLD_MARKS.isdisjoint(map(type, value)):
-        return type(value)(unmarked_value(item, depth) for item in value)
-    return float(value) if type(value) is Float32 else value
+        return type(value)(unmarked_value(item, depth, marks) for item in value)
+    if type(value) not in marks:
+        return value
+    return float(value) if type(value) is Float32 else _lists_of(value)
 
 
-def unmarked_record(record: object, depth: int) -> object:
-    """Return a record with ordinary floats. `depth` is the length of the longest path to a mark."""
-    if type(record) is dict and (depth > 1 or Float32 in map(type, record.values())):
-        return unmarked_value(record, depth)
+def unmarked_record(record: object, depth: int, marks: frozenset[type] = ALL_MARKS) -> object:
+    """Return a record without these `marks`. `depth` is the length of the longest path to a mark."""
+    if type(record) is dict and (depth > 1 or not marks.isdisjoint(map(type, record.values()))):
+        return unmarked_value(record, depth, marks)
 
     # A join gives pairs if the records of one side are not rows.
-    return unmarked_value(record, depth) if type(record) is tuple else record
+    return unmarked_value(record, depth, marks) if type(record) is tuple else record
 
 
 def on_unmarked_records(call: Callable[[object], object], depth: int) -> Callable[[object], object]:

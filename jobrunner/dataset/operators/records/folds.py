@@ -81,6 +81,8 @@ class AggregateField(msgspec.Struct, frozen=True):
                 f'; to read a CSV column as numbers, pass types={{"{name}": "int64"}} or "float64"'
                 f'; for other text, use jr.col("{name}").cast("float64")'
             )
+        elif isinstance(value, list) and self.reducer.adds_values:
+            fix = "; to add vectors, declare a pyarrow.fixed_shape_tensor in schema=, or return NumPy arrays from map()"
         elif not self.field and (row := as_row(value)) is not None:
             example = next(iter(row), "x")
             fix = f'; name a field, as in {kind}(field="{example}")'

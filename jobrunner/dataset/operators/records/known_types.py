@@ -1,7 +1,8 @@
 """The operators that keep the types of columns while their rows are Python values.
 
 Usually the plan knows a field's type, and expressions read it as a `KnownColumn`. But after a union, a join with a
-suffix or `map_batches`, only the job finds out where a value came from. A float32 is then marked as a `Float32`.
+suffix or `map_batches`, only the job finds out where a value came from. A float32 is then marked as a `Float32`,
+and an array as a `MarkedArray`.
 """
 
 from collections import defaultdict
@@ -9,15 +10,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import reduce
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
-from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
+from jobrunner.data.columns.fields import Float32, MarkedArray, as_row
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, ndarrays, pa, row_values, value_batches
 from jobrunner.dataset.operators.chain import Operator, ToTypedRows
 from jobrunner.dataset.operators.fields import blame
 from jobrunner.dataset.operators.functions import Filter
 from jobrunner.dataset.operators.records.copies import copied_lists
 from jobrunner.dataset.operators.records.float_marks import (
+    ALL_MARKS,
     FieldPath,
     float32_paths,
     marked_records,
@@ -35,23 +37,47 @@ class MarkFloats(Operator, frozen=True):
 
 
 class ToMarkedRows(ToTypedRows, frozen=True):
-    """Convert batches to dicts, in which every float32 is marked."""
+    """Convert batches to dicts, in which every float32 is marked, and so are the cells of columns of arrays."""
 
     depth: int  # The length of the longest path to mark.
 
     def _rows(self, batch: "pa.RecordBatch") -> list[dict[str, object]]:
+        arrays: dict[str, dict[int, MarkedArray]] = {}
+        for position, field in enumerate(batch.schema):
+            if ndarrays.needs_marks(field.type):
+                arrays[field.name], others = ndarrays.marked_arrays(batch.column(position))
+                batch = batch.set_column(position, field.name, others)
+
         rows = super()._rows(batch)
+        for name, cells in arrays.items():
+            for row, cell in cells.items():
+                rows[row][name] = cell
+
         paths = [path for path in float32_paths(pa.struct(batch.schema), ()) if len(path) <= self.depth]
         return list(marked_records(rows, paths)) if paths else rows
 
 
 class UnmarkFloats(Operator, frozen=True):
-    """Make marked floats ordinary ones, for the user's code."""
+    """Make marked floats ordinary ones, and marked arrays lists, for the user's code."""
 
     depth: int  # The length of the longest path to a mark.
 
+    marks: ClassVar[frozenset[type]] = ALL_MARKS
+
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return (unmarked_record(record, self.depth) for record in items)
+        return (unmarked_record(record, self.depth, self.marks) for record in items)
+
+
+class UnmarkForBatches(UnmarkFloats, frozen=True):
+    """Leave the arrays marked, so that they become the columns that they were."""
+
+    marks = frozenset({Float32})
+
+
+class UnmarkForText(UnmarkFloats, frozen=True):
+    """Leave the floats marked, so that they are written with fewer digits."""
+
+    marks = frozenset({MarkedArray})
 
 
 class FilterMarkedRows(Filter, frozen=True):

@@ -30,8 +30,9 @@ from jobrunner.data.columns.arrow import (
     python_values,
     validity,
 )
-from jobrunner.data.columns.fields import Float32, MapDict
+from jobrunner.data.columns.fields import Float32, MapDict, MarkedArray
 from jobrunner.data.columns.inference import literal_arrow_type
+from jobrunner.data.columns.ndarrays import marked_arrays, needs_marks
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
 from jobrunner.data.columns.rows import capture_row, column_of, field_column
 from jobrunner.data.columns.types import ColumnTypeError
@@ -98,7 +99,7 @@ class MixedColumn(ABC):
         return field_column(self.values(), None, name)
 
     def with_marked_floats(self) -> "MixedColumn":
-        """Return a column whose Python values are `Float32`s wherever Arrow has computed that type."""
+        """Return a column whose Python values are marked wherever Arrow has computed a float32 or an array."""
         return self
 
 
@@ -217,7 +218,10 @@ class ArrowColumn(MixedColumn):
             lists = list(map(python_values, self._arrays))
         except NoPythonValue as error:
             raise NonRetryableError(f"{error}; cast() it, or declare a schema") from None
+        return self._in_row_order(lists)
 
+    def _in_row_order(self, lists: list[list[Any]]) -> list[Any]:
+        """Merge the values of each of the arrays."""
         if len(lists) == 1:
             return lists[0]
         members = map(lists.__getitem__, self._members.tolist())
@@ -242,6 +246,11 @@ class ArrowColumn(MixedColumn):
         return ArrowColumn(self._arrays, self._members, self._offsets)
 
     def with_marked_floats(self) -> MixedColumn:
+        if any(needs_marks(array.type) for array in self._arrays):
+            return self._with_marked_arrays()
+        return self._with_marked_float32s()
+
+    def _with_marked_float32s(self) -> MixedColumn:
         paths = [list(float32_paths(array.type, ())) for array in self._arrays]
         if not any(paths):
             return self
@@ -250,6 +259,14 @@ class ArrowColumn(MixedColumn):
         members = self._members.tolist() if len(self._arrays) > 1 else [0] * len(values)
         marked = [reduce(marked_at, paths[member], value) for value, member in zip(values, members, strict=True)]
         return ValueColumn(marked)
+
+    def _with_marked_arrays(self) -> MixedColumn:
+        lists = []
+        for array in self._arrays:
+            cells, others = marked_arrays(array) if needs_marks(array.type) else ({}, array)
+            values = ArrowColumn([others])._with_marked_float32s().values()
+            lists.append([cells.get(row, value) for row, value in enumerate(values)])
+        return ValueColumn(self._in_row_order(lists))
 
     @property
     def types(self) -> list[pa.DataType]:
@@ -354,6 +371,8 @@ def _type_signature(value: Any) -> object:
         return value_type, tuple(value), *map(_type_signature, value.values())
     if value_type is MapDict:
         return value.encoded_type, *dict.fromkeys(map(_type_signature, value.values()))
+    if value_type is MarkedArray:
+        return value_type, value.dtype, value.shape if value.is_stacked else len(value.shape)
     if value_type is np.ndarray:
         return str(value.dtype), value.ndim
     return value_type
