@@ -95,11 +95,7 @@ def test_only_registries_name_connectors(modules: Modules) -> None:
                 if re.match(r"jobrunner\.(connectors|dataset|lakehouse)", text)
             }
     registries = set(product(["commit/registry.py", "data/formats/registry.py"], ["connectors", "lakehouse"]))
-    others = {
-        ("client/submission/preparation.py", "lakehouse"),
-        ("engine/program/first_format.py", "lakehouse"),
-    }
-    assert named == registries | others
+    assert named == registries | {("client/submission/preparation.py", "lakehouse")}
 
 
 @pytest.mark.long

@@ -165,8 +165,6 @@ class Fused(msgspec.Struct, frozen=True, dict=True):
     is_rescan: bool = False
     result_policy: ErrorPolicy | None = None
 
-    added_fields: ClassVar = ("result_policy",)  # See engine/program/first_format.py.
-
     @cached_property
     def __jobrunner__(self) -> FunctionTraits:
         steps = [application for operator in self.operators for application in operator.applications]

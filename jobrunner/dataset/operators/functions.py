@@ -38,8 +38,6 @@ if TYPE_CHECKING:
     from jobrunner.engine.runtime.record_errors import ErrorGuard
 
 
-FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/program/first_format.py.
-
 _ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
 

@@ -18,8 +18,6 @@ from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import NonRetryableError
 
-FIRST_MODULE = "jobrunner.dataset.operators.chain"  # See engine/program/first_format.py.
-
 _RECORDS_PER_LINE = 256
 _SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
 

@@ -19,7 +19,6 @@ import msgspec
 
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import user_functions
-from jobrunner.engine.program import first_format
 from jobrunner.engine.program.classes import struct_options
 from jobrunner.engine.program.effects import Statement, statements_of
 from jobrunner.engine.program.fingerprint import has_custom_metaclass
@@ -64,15 +63,12 @@ class StageReach(msgspec.Struct, frozen=True):
 class Program:
     """A job's code: the `reach` of all its functions, and the `modules` that ship with it.
 
-    If it `is_portable`, jobrunner's own objects count only by their names and by the options that were given to them.
+    Our own objects count only by their names and by the options that were given to them.
     """
 
-    def __init__(
-        self, reach: Reach, modules: Sequence[ModuleSource], files: ProgramFiles, *, is_portable: bool
-    ) -> None:
+    def __init__(self, reach: Reach, modules: Sequence[ModuleSource], files: ProgramFiles) -> None:
         self.reach = reach
         self.files = files
-        self.is_portable = is_portable
         self.shipped = {module.name for module in modules}
         self.statements = {
             "__main__" if module.name == MAIN_ALIAS else module.name: statements_of(module.source)
@@ -280,8 +276,6 @@ class _StageWalk(Walk):
             return "class", self._label(value)
         if isinstance(value, type) and self._is_ours(value):
             return "our class", value.__qualname__
-        if isinstance(value, type) and package_of(value) == "jobrunner":
-            return "class", first_format.first_path(value)
 
         # Limits affect only timing, and are often lowered after a failure.
         if type(value) is CallLimits:
@@ -298,7 +292,7 @@ class _StageWalk(Walk):
         """Return whether a class or function is jobrunner's own, and a later release may therefore move or edit it."""
         # A wrapper has the `__module__` of the function that it wraps.
         module = module_of_globals(code) if isinstance(code, FunctionType) else code
-        return self._job.is_portable and package_of(module) == "jobrunner"
+        return package_of(module) == "jobrunner"
 
     def _is_job_ufunc(self, value: Any) -> bool:
         """Return True for a NumPy ufunc that Numba has compiled from the job's code. It reveals only its name."""
@@ -311,9 +305,6 @@ class _StageWalk(Walk):
         is_pickled_by_field = isinstance(value, msgspec.Struct) and type(value).__reduce__ is msgspec.Struct.__reduce__
         if is_pickled_by_field and self._is_ours(type(value)):
             return [type(value), _compared_fields(value)]
-        if is_pickled_by_field and package_of(value) == "jobrunner":
-            constructor, arguments, *rest = super()._reduce(value)
-            return [constructor, first_format.first_fields(value) if constructor is type(value) else arguments, *rest]
 
         return library_named(type(value).__module__).definition(value) or super()._reduce(value)
 

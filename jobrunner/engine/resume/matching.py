@@ -26,6 +26,7 @@ from jobrunner.data.storage.filesystem import is_file_server
 from jobrunner.data.storage.traffic import map_in_background
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.planner.plan import Fingerprint, StagePlan
+from jobrunner.engine.resume import upgrades
 from jobrunner.engine.resume.records import (
     JOURNAL,
     POSITION,
@@ -292,6 +293,8 @@ class _Matcher:
         self._fingerprint = _fingerprint_lookup(run)
         self._latest_fingerprint = _fingerprint_lookup(history.latest)
         self._changed_values_by_run = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
+        last_run, last_task = max(history.known_tasks(), key=lambda pair: pair[0].run)
+        self._upgrade_obstacle = upgrades.obstacle(last_run, history.environments[last_task.record.environment])
 
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage. Its parent stages must have been matched already."""
@@ -437,7 +440,7 @@ class _Matcher:
             # For code that cannot be compared, the part's name is the reason, and its value is the run's id.
             if blockers := [name for name, value in now.parts.items() if value == self._run.run]:
                 return blockers[0]
-            return _describe_changes(_changed_parts(now, before))
+            return self._upgrade_obstacle or _describe_changes(_changed_parts(now, before))
         if source is None:
             return "their input changed"
         files = [self._run.inputs[piece.file] for piece in _split_of(self._run, stage, partition)]
@@ -491,6 +494,26 @@ def _files(task: StoredTask) -> list[OutputFile]:
 def _widened_schemas(task: StoredTask) -> set[tuple[str, str]]:
     """Return the outputs whose schema a task has set or widened, each with the new schema."""
     return {(file.output, file.schema) for file in _files(task) if file.schema} - task.record.schemas.items()
+
+
+def tasks_with_same_input(earlier: RunRecord, run: RunRecord) -> dict[str, list[bool]]:
+    """Return, by stage and partition, whether `run` still has the input of a task of the `earlier` run."""
+
+    def version(file: PlannedInput) -> object:
+        return (file.url, file.bytes, file.mtime_ns, file.etag) if isinstance(file, InputFile) else file.data
+
+    present = {version(file) for file in run.inputs if _has_version(file)}
+    is_same: dict[str, list[bool]] = {}
+    for stage in earlier.stages:
+        if stage.reads_splits:
+            splits = (_split_of(earlier, stage, partition) for partition in range(stage.tasks))
+            own = [any(version(earlier.inputs[piece.file]) in present for piece in split) for split in splits]
+        else:
+            shuffled = (edge.source for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE)
+            own = [all(all(is_same[parent]) for parent in shuffled)] * stage.tasks
+        paired = (is_same[parent] for parent in stage.one_to_one)
+        is_same[stage.name] = list(map(all, zip(own, *paired, strict=False)))
+    return is_same
 
 
 def code_changes(run: RunRecord, earlier: RunRecord, stages: set[str], *, ignores_code: bool) -> Iterator[str]:

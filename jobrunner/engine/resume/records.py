@@ -60,6 +60,10 @@ class RunRecord(JournalRecord, frozen=True):
     max_error_rate: float | None = None
     bad_records_max: int = 0  # 0 means no limit.
 
+    @property
+    def expensive_stages(self) -> set[str]:
+        return {stage.name for stage in self.stages if stage.is_expensive}
+
 
 class BadRecordsFailure(JournalRecord, frozen=True):
     """Records that a run has failed because one task found too many bad records.

@@ -236,7 +236,7 @@ class _RecordedAttempt(OutputObserver):
         for name, value in environment.items():
             if name == upgrades.RELEASE or self._environment.values.get(name) == value:
                 continue
-            if upgrades.is_of_other_release(environment):
+            if upgrades.is_of_other_release(environment) and self._stage.is_expensive:
                 raise NonRetryableError(upgrades.refusal(environment, f"{name} changed"))
             raise ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):

@@ -2,11 +2,15 @@
 
 import logging
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
 import jobrunner as jr
+from jobrunner.engine.resume import upgrades
 from tests.support.inline.resumable import Project, project  # noqa: F401 - a fixture
+
+# ruff: noqa: F811
 
 FLOW = """
     import uuid
@@ -28,7 +32,7 @@ FLOW = """
 LINES = 12
 
 
-def calls(project: Project) -> Counter[str]:  # noqa: F811
+def calls(project: Project) -> Counter[str]:
     return Counter((project.home / "calls").read_text().splitlines())
 
 
@@ -45,7 +49,7 @@ def calls(project: Project) -> Counter[str]:  # noqa: F811
         ("answers.join(jr.from_items([{'word': 'a', 'rank': 1}]), on='word').to_job('jsonl')", 4),
     ],
 )
-def test_change_after_the_function_repeats_no_call(project, corrected, rows):  # noqa: F811
+def test_change_after_the_function_repeats_no_call(project, corrected, rows):
     project.write("flow.py", FLOW.format(job="answers.map(broken).to_job('jsonl')"))
     assert "a mistake" in str(project.run().error)
     paid = calls(project)
@@ -58,7 +62,7 @@ def test_change_after_the_function_repeats_no_call(project, corrected, rows):  #
     assert list(calls(project).values()) == [1] * LINES
 
 
-def test_change_of_the_function_repeats_its_calls(project):  # noqa: F811
+def test_change_of_the_function_repeats_its_calls(project):
     project.write("flow.py", FLOW.format(job="answers.select('n').to_job('jsonl')"))
     project.run()
     project.edit("int(number)", "-int(number)")
@@ -67,7 +71,7 @@ def test_change_of_the_function_repeats_its_calls(project):  # noqa: F811
     assert list(calls(project).values()) == [2] * LINES
 
 
-def test_change_of_the_declared_schema_repeats_no_call(project):  # noqa: F811
+def test_change_of_the_declared_schema_repeats_no_call(project):
     project.write("flow.py", FLOW.format(job="answers.to_job('parquet')"))
     project.edit("expensive=True", "expensive=True, schema={'word': 'int64', 'n': 'int64', 'id': 'string'}")
     assert "ask" in str(project.run().error)
@@ -78,7 +82,7 @@ def test_change_of_the_declared_schema_repeats_no_call(project):  # noqa: F811
 
 @pytest.mark.parametrize("option", ["on_error='skip'", "on_error='keep'", "retries=2", "timeout=60"])
 @pytest.mark.parametrize("given", ["expensive=True", "concurrency=1"])
-def test_new_policy_keeps_the_tasks_in_which_no_call_failed(project, given, option):  # noqa: F811
+def test_new_policy_keeps_the_tasks_in_which_no_call_failed(project, given, option):
     project.write("flow.py", FLOW.format(job="answers.select('n').to_job('jsonl')"))
     project.edit("expensive=True", given)
     project.write("in/3.txt", "a 3\nb x\nc 23\n")
@@ -92,7 +96,7 @@ def test_new_policy_keeps_the_tasks_in_which_no_call_failed(project, given, opti
     assert [count for line, count in calls(project).items() if not line.endswith(("3", "x"))] == [1] * 9
 
 
-def test_run_without_resume_names_finished_work_and_leaves_it_usable(project, caplog):  # noqa: F811
+def test_run_without_resume_names_finished_work_and_leaves_it_usable(project, caplog):
     project.write("flow.py", FLOW.format(job="answers.map(broken).to_job('jsonl')"))
     project.run()
     with caplog.at_level(logging.INFO):
@@ -113,3 +117,26 @@ def test_explain_gives_the_reason_for_the_number_of_tasks():
     text = str(jr.from_items(range(1000)).map(str, expensive=True).explain())
     assert "results" in text
     assert "expensive" in text
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "cause"),
+    [(upgrades.RELEASE, "0.0.1", "flow.ask changed"), (upgrades.PYTHON, "3.1.4", "they ran on Python 3.1.4")],
+)
+@pytest.mark.parametrize("is_expensive", [True, False])
+def test_upgrade_stops_only_a_run_that_would_pay_again(project, monkeypatch, caplog, is_expensive, name, value, cause):
+    project.write("flow.py", FLOW.format(job="answers.to_job('jsonl')"))
+    project.edit("expensive=True", f"expensive={is_expensive}")
+    values = upgrades.release_values() | {name: value}
+    with monkeypatch.context() as patch:
+        patch.setattr(upgrades, "release_values", lambda: values)
+        project.run()
+    project.edit("int(number)", "-int(number)")
+
+    with pytest.raises(jr.SpecError, match=f"cannot reuse .* because {cause}") if is_expensive else nullcontext():
+        project.plan(resume=True)
+    assert is_expensive or f"must run because {cause}" in caplog.text
+
+    for number in range(4):
+        project.write(f"in/{number}.txt", f"tuesday {number}\n")
+    project.plan(resume=True)

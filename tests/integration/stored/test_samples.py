@@ -27,6 +27,10 @@ def has_this_python(writer):
     return writer.endswith(THIS_PYTHON)
 
 
+def is_reusable(writer):
+    return has_this_python(writer) and not writer.startswith("0.1.0")
+
+
 def sample_fixture(name, is_wanted=lambda writer: True):
     @pytest.fixture(params=list(filter(is_wanted, writers_of(name))))
     def sample(request, monkeypatch):
@@ -40,8 +44,8 @@ def sample_fixture(name, is_wanted=lambda writer: True):
 output = sample_fixture("output")
 interrupted = sample_fixture("interrupted-commits")
 loads = sample_fixture("loads")
-finished_work = sample_fixture("finished-work", has_this_python)
-work_of_other_python = sample_fixture("finished-work", lambda writer: not has_this_python(writer))
+finished_work = sample_fixture("finished-work", is_reusable)
+unusable_work = sample_fixture("finished-work", lambda writer: not is_reusable(writer))
 expensive_results = sample_fixture("expensive-results", has_this_python)
 notations = sample_fixture("notations")
 materialized = sample_fixture("materialized")
@@ -160,15 +164,16 @@ def test_job_resumes_from_its_signed_checkpoint(finished_work):
 @pytest.mark.parametrize(
     "job", ["paid.py:dataset --output labels", "paid.py:job copied --output counts --checkpoint checkpoints"]
 )
-def test_work_of_another_python_stops_the_run_and_is_kept(work_of_other_python, job):
+def test_work_of_another_python_or_format_stops_the_run_and_is_kept(unusable_work, job, request):
     def stored_files():
         paths = [*Path("cache/jobrunner/finished").rglob("*"), *Path("checkpoints").rglob("*")]
         return {path: path.read_bytes() for path in paths if path.is_file()}
 
     before = stored_files()
-    done = run_script(f"rm calls; jobrunner run {job} --resume", work_of_other_python, check=False)
+    done = run_script(f"rm calls; jobrunner run {job} --resume", unusable_work, check=False)
 
-    assert done.returncode == 2 and "they ran on Python 3.11" in done.stderr
+    cause = "the format of fingerprints changed" if THIS_PYTHON in request.node.callspec.id else "they ran on Python 3."
+    assert done.returncode == 2 and cause in done.stderr
     assert not Path("calls").exists()
     assert before and before.items() <= stored_files().items()
 

@@ -8,7 +8,7 @@ A new batch is yielded through `derived`, which lets error reports trace its row
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import ClassVar, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -421,7 +421,6 @@ class ToBatches(Operator, frozen=True):
     policy: ErrorPolicy | None = None  # That of the function whose results the rows are.
 
     gives = "batches"  # The form of its output items.
-    added_fields: ClassVar = ("policy",)  # See engine/program/first_format.py.
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         screen = ResultScreen(self.policy, "converting") if self.policy else None

@@ -37,7 +37,7 @@ from jobrunner.engine.planner.plan import JobPlan, ResumePlan, StagePlan
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.resume import upgrades
-from jobrunner.engine.resume.records import JOURNAL, RunRecord, encode_records, run_of
+from jobrunner.engine.resume.records import JOURNAL, FinishedTask, RunRecord, encode_records, run_of
 from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints, limit_parts
@@ -45,6 +45,7 @@ from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import CorruptData, LogTooNew, SpecError
+from jobrunner.support.format_versions import newer_format
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
@@ -243,7 +244,7 @@ class Resumption:
     def read_code(self, job: JobGraph, snapshot: Reach, code: bytes) -> None:
         """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
-            self._code = JobCodeFingerprints(job, snapshot, code, self._history)
+            self._code = JobCodeFingerprints(job, snapshot, code)
 
     def planned_reducers(self, input_bytes: int, *, slots: int, tasks_max: int) -> int:
         """Return the default number of reducers. A resumed run keeps the number that the first run chose."""
@@ -421,29 +422,47 @@ def with_reusable(
 
 
 def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", *, ignores_code: bool) -> None:
-    """Raise SpecError if another release ran last, and its finished tasks would run again. See `upgrades.py`."""
+    """Raise SpecError if paid calls of another release or Python would be repeated. See `upgrades.py`."""
     from jobrunner.engine.resume.matching import code_changes
 
-    last_run = max(run.run for run, _ in history.known_tasks())
+    version = upgrades.fingerprint_version(history.latest)
+    if version > upgrades.FINGERPRINT_VERSION:
+        work = f"resume: the finished work of job {history.latest.job}"
+        raise newer_format(work, found=version, supported=upgrades.FINGERPRINT_VERSION)
+
+    run = run_of(plan)
+    paid = list(_paid_tasks_for(run, history))
+    # An earlier run's work has been copied or replaced since.
+    last_run = max((record.run for record in paid), default="")
     stages_by_environment = defaultdict[str, set[str]](set)
-    for run, task in history.known_tasks():
-        if run.run == last_run:
-            stages_by_environment[task.record.environment].add(task.record.report.attempt.stage)
+    for record in paid:
+        if record.run == last_run:
+            stages_by_environment[record.environment].add(record.report.attempt.stage)
 
     for id, stages in stages_by_environment.items():
         environment = history.environments[id]
+        if obstacle := upgrades.obstacle(history.runs[last_run], environment):
+            raise SpecError(upgrades.refusal(environment, obstacle))
         if not upgrades.is_of_other_release(environment):
             continue
-        if environment[upgrades.ROWS_FORMAT] != upgrades.release_values()[upgrades.ROWS_FORMAT]:
-            raise SpecError(upgrades.refusal(environment, f"{upgrades.ROWS_FORMAT} changed"))
-        # Another Python has other bytecode, so the comparison below would blame the user's functions.
-        if upgrades.is_of_other_python(environment):
-            raise SpecError(upgrades.refusal(environment, f"they ran on Python {environment[upgrades.PYTHON]}"))
-        for change in code_changes(run_of(plan), history.runs[last_run], stages, ignores_code=ignores_code):
+        for change in code_changes(run, history.runs[last_run], stages, ignores_code=ignores_code):
             own_fix = (
                 "" if ignores_code else f". If the change is yours, {option('ignore_code_changes', True)} keeps them"
             )
             raise SpecError(upgrades.refusal(environment, change) + own_fix)
+
+
+def _paid_tasks_for(run: RunRecord, history: "History") -> Iterator[FinishedTask]:
+    """Yield the finished tasks of expensive functions whose input `run` has too."""
+    from jobrunner.engine.resume.matching import tasks_with_same_input
+
+    has_same_input = {id: tasks_with_same_input(earlier, run) for id, earlier in history.runs.items()}
+    for earlier, task in history.known_tasks():
+        attempt = task.record.report.attempt
+        # The runs of the first format did not mark all of their expensive stages.
+        is_paid = attempt.stage in earlier.expensive_stages or upgrades.fingerprint_version(earlier) == 1
+        if is_paid and has_same_input[earlier.run][attempt.stage][attempt.partition]:
+            yield task.record
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:

@@ -35,15 +35,12 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
 
 
 class JobFingerprinter:
-    """Computes the fingerprints of a job's stages, from its captured globals and its code bundle.
+    """Computes the fingerprints of a job's stages, from its captured globals and its code bundle."""
 
-    If it `is_portable`, jobrunner's own objects count only by their names and by the options that were given to them.
-    """
-
-    def __init__(self, snapshot: Reach, bundle: Bundle, *, is_portable: bool = True) -> None:
+    def __init__(self, snapshot: Reach, bundle: Bundle) -> None:
         self.snapshot = snapshot
         self.bundle = bundle
-        self._program = Program(snapshot, bundle.modules, local_files, is_portable=is_portable)
+        self._program = Program(snapshot, bundle.modules, local_files)
         self._packages: dict[str, PackageDigest] = {}
 
     def of(self, functions: dict[str, Any], others: Set[int] = frozenset()) -> CodeFingerprint:
