@@ -75,7 +75,7 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
     if plan.resume is not None:
         resume = replace(plan.resume, run=new_id())
         # So that changed stages run again.
-        plan = JobCodeFingerprints(job, snapshot, code, history).added_to(plan, resume, history)
+        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)
     return plan, code
 
 
