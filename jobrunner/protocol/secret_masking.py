@@ -25,6 +25,14 @@ COMMAND_CHARS_MAX = 1_000
 VALUE_CHARS_MAX = 200
 PARAMS_MAX = 20
 
+# A resumed run ignores the values of credentials, so a false match would give wrong results. Unlike the heuristics
+# below, this list must not err on the side of secrecy. docs/reference/security.md repeats it.
+_CREDENTIAL_ENDINGS = (
+    "SECRET", "PASSWORD", "API_KEY", "ACCESS_KEY", "ACCESS_KEY_ID", "ACCOUNT_KEY", "PRIVATE_KEY", "SECRET_KEY",
+    "API_TOKEN", "ACCESS_TOKEN", "AUTH_TOKEN", "SESSION_TOKEN", "HF_TOKEN", "HUB_TOKEN",
+)  # fmt: skip
+_CREDENTIAL_CHARS_MIN = 8
+
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 _SECRET_WORDS = frozenset(
     {"auth", "bearer", "cookie", "cred", "creds", "dsn", "jwt", "key", "keys", "otp", "pass", "passwd", "pin",
@@ -101,6 +109,17 @@ _HEADER = re.compile(r"(?:Authorization|[Cc]ookie): *\Z")  # The values of these
 _LINE = re.compile(r"[^\r\n]*+")
 
 
+def is_credential(name: str, value: str | None) -> bool:
+    """Return whether an environment variable only grants access, so that another value gives the same results."""
+    return len(value or "") >= _CREDENTIAL_CHARS_MIN and name.upper().endswith(_CREDENTIAL_ENDINGS)
+
+
+def credentials_in(*sources: Mapping[str, str | None]) -> list[str]:
+    """Return the values of the credentials among variables. The longest comes first, since it may contain another."""
+    values = {value for source in sources for name, value in source.items() if value and is_credential(name, value)}
+    return sorted(values, key=lambda value: (-len(value), value))
+
+
 def mask_value(name: str, value: str) -> str:
     """Return the truncated value, or `***` if its name or format suggests a secret."""
     if _is_secret_name(name) or _looks_secret(value):
@@ -116,9 +135,10 @@ def mask_params(params: Mapping[str, str]) -> dict[str, str]:
     return {**shown, "...": f"{len(params) - len(shown)} more"}
 
 
-def mask_command(arguments: Sequence[str]) -> str:
-    """Return a command as a shell-quoted string, with secrets redacted."""
-    return shorten(shlex.join(_mask_arguments(arguments)), COMMAND_CHARS_MAX)
+def mask_command(arguments: Sequence[str], credentials: Sequence[str] = ()) -> str:
+    """Return a command as a shell-quoted string, with secrets redacted, and these credentials under any name."""
+    masked = (mask_values(argument, credentials) for argument in _mask_arguments(arguments))
+    return shorten(shlex.join(masked), COMMAND_CHARS_MAX)
 
 
 def program_command(arguments: Sequence[str]) -> str:
@@ -153,6 +173,7 @@ def secret_values(
     for name, value in params.items():
         values.update(_secrets_of_param(name, str(value)))
     for source in variables:
+        values.update(str(value) for name, value in source.items() if is_credential(name, str(value)))
         # PWD is the shell's working directory.
         values.update(str(value) for name, value in source.items() if name != "PWD" and _is_clearly_secret(name))
     return sorted(value for value in values if len(value) >= _VALUE_CHARS_MIN)

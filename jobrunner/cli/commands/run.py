@@ -193,7 +193,7 @@ def _load_request(arguments: JobArguments, *, output: object, prints: bool = Fal
         from jobrunner.cli.target import load_target
         from jobrunner.client.submission.requests import make_request
         from jobrunner.data.formats.registry import output_format
-        from jobrunner.protocol.secret_masking import mask_command
+        from jobrunner.protocol.secret_masking import credentials_in, mask_command
 
     if isinstance(arguments.target, str):
         target = load_target(arguments.target)
@@ -206,7 +206,8 @@ def _load_request(arguments: JobArguments, *, output: object, prints: bool = Fal
     if prints and isinstance(format, TransactionalFormat):
         job = _with_overrides(job, {"output_format": "jsonl"})
     options = select_options(SubmitOptions, {"name": target.name, **arguments.options, "output": output})
-    request = make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)
+    command = mask_command(["jobrunner", *sys.argv[1:]], credentials_in(os.environ))
+    request = make_request(job, command=command, **options)
     return msgspec.structs.replace(request, is_printed=prints)
 
 

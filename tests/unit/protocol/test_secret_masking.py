@@ -11,6 +11,8 @@ from jobrunner.protocol.secret_masking import (
     HIDDEN,
     PARAMS_MAX,
     VALUE_CHARS_MAX,
+    credentials_in,
+    is_credential,
     mask_command,
     mask_params,
     mask_text,
@@ -224,3 +226,18 @@ def test_advice_to_remove_a_variable_is_not_masked() -> None:
     advice = 'do without it with env={"API_KEY": None}'
     assert mask_text(advice) == advice
     assert mask_text('password="None", token=Nonesuch') == 'password="***", token=***'
+
+
+def test_credential_has_a_listed_ending_and_eight_characters() -> None:
+    names = ["OPENAI_API_KEY", "AWS_ACCESS_KEY_ID", "client_secret", "HF_TOKEN", "PGPASSWORD"]
+    others = ["MAX_TOKENS", "EOS_TOKEN", "TOKEN_BUDGET", "SORT_KEY", "API_KEY_FILE"]
+    assert [name for name in names + others if is_credential(name, "12345678")] == names
+    assert not is_credential("API_KEY", "1234567")
+
+
+def test_command_hides_credentials_under_any_name() -> None:
+    credentials = credentials_in({"API_KEY": "key-of-ann", "REGION": "north-east"})
+    assert (
+        mask_command(["run", "--param", "who=key-of-ann", "north-east"], credentials)
+        == "run --param 'who=***' north-east"
+    )
