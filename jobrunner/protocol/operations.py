@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.support.ids import StageName
 
@@ -20,6 +20,21 @@ def by_operation(status: JobStatus) -> JobStatus:
         groups[names[stage.name]].append(stage)
     stages = [_merge_stages(name, members) for name, members in groups.items()]
     return replace(status, stages=stages, waiting_for=status.waiting_for and _rename_stages(status.waiting_for, names))
+
+
+def names_for_reuse(stages: Sequence[StageStatus | StageSpec], operations: Mapping[str, str]) -> dict[str, str]:
+    """Return the name under which each stage's reused tasks are listed, or "" if it only prepares the next one's input.
+
+    A stage that sends rows to a function must not bear its name, or an edited function would seem to have been reused.
+    """
+    names = {str(stage.name): operations.get(stage.name, stage.name) for stage in stages}
+    for source, reader in ((edge.source, stage.name) for stage in stages for edge in stage.edges):
+        first_call = operations.get(reader, "").partition(" -> ")[0]
+        if reader in operations and operations.get(source) == operations[reader]:
+            names[source] = ""
+        elif first_call.endswith(")"):
+            names[source] = f" -> {names[source]}".removesuffix(f" -> {first_call}").removeprefix(" -> ")
+    return names
 
 
 def _display_name(stage: StageStatus, job: JobStatus) -> str:

@@ -9,7 +9,7 @@ Unless a function says otherwise, its answer includes nested code, such as lambd
 import dis
 from collections.abc import Iterator, Mapping, Set
 from functools import lru_cache
-from itertools import pairwise
+from itertools import islice, pairwise
 from types import CodeType
 from typing import NamedTuple
 
@@ -117,6 +117,33 @@ def lookups(code: CodeType, names: Set[str], namespace: Mapping[str, object]) ->
         for load, argument in pairwise([*loads, None]):
             if load and load.opcode in dis.hasname and load.argval in names:
                 yield load.argval, _loaded_value(argument, namespace) if argument else None
+
+
+@lru_cache(maxsize=1024)
+def passed_words(code: CodeType) -> frozenset[str]:
+    """Return the constants that look like names, unless they are only keys or keywords. Ignore nested code."""
+    steps = list(dis.get_instructions(code))
+    loads = (number for number, step in enumerate(steps) if step.opname == "LOAD_CONST")
+    constants = (steps[number].argval for number in loads if not _is_key(steps, number))
+    items = (item for value in constants for item in (value if isinstance(value, tuple | frozenset) else [value]))
+    return frozenset(item for item in items if isinstance(item, str) and item.isidentifier())
+
+
+def _is_key(steps: list[dis.Instruction], load: int) -> bool:
+    """Return whether a constant is used as in `row[KEY]`, `row.get(KEY)`, `KEY in row`, `{KEY: 1}` or `f(KEY=1)`."""
+    # Find the instruction that takes it from the stack, and how many values lie above it then.
+    above = 0
+    for user in islice(steps, load + 1, None):
+        effect = dis.stack_effect(user.opcode, user.arg)
+        if above + effect <= 0 and user.opname != "EXTENDED_ARG":
+            break
+        above += effect
+
+    if user.opname in ("BUILD_MAP", "MAP_ADD"):
+        return above % 2 == 1
+    is_topmost_key = user.argrepr == "[]" or user.opname in ("STORE_SUBSCR", "DELETE_SUBSCR", "CALL_KW")
+    is_method_key = steps[load - 1].opname == "LOAD_ATTR" and steps[load - 1].argval in ("get", "pop", "setdefault")
+    return is_method_key or (user.opname == "CONTAINS_OP" if above else is_topmost_key)
 
 
 @lru_cache(maxsize=64)

@@ -38,7 +38,8 @@ def plan_replay(
         plan, _ = with_reusable(plan, history)
     assert plan.resume is not None
     reusable = {name: tasks for name, tasks in plan.resume.reusable.items() if history and name != attempt.stage}
-    return replace(plan, resume=replace(plan.resume, bytes_max=0, checkpoint="", reusable=reusable)), code
+    resume = replace(plan.resume, bytes_max=0, checkpoint="", reusable=reusable, may_repeat_calls=True)
+    return replace(plan, resume=resume), code
 
 
 def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
@@ -53,6 +54,7 @@ def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
             history.add(store)
     if not history.runs:
         return None
+    history.discard_replaced_tasks()
     return history
 
 

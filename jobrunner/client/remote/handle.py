@@ -33,7 +33,7 @@ from jobrunner.protocol.client import (
     PrioritizeJob,
     WaitJob,
 )
-from jobrunner.protocol.operations import by_operation
+from jobrunner.protocol.operations import by_operation, names_for_reuse
 from jobrunner.protocol.rerun import rerun_of
 from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, trial_warning_of
@@ -462,7 +462,10 @@ def add_resume_note(error: BaseException, command: str = "", sources: Sequence[s
 
 def reuse_report(status: JobStatus) -> Iterator[str]:
     """Yield lines about the finished work that a job has reused or rejected."""
-    status = by_operation(status)
+    operations = {str(stage.name): stage.operation for stage in status.stages if stage.operation}
+    names = names_for_reuse(status.stages, operations)
+    listed = [replace(stage, operation=names[stage.name]) for stage in status.stages if names[stage.name]]
+    status = by_operation(replace(status, stages=listed)) if operations else status
     reused = [f"{stage.reused} of {stage.tasks} in {stage.name}" for stage in status.stages if stage.reused]
     if reused:
         yield f"reused finished tasks: {', '.join(reused)}"

@@ -84,7 +84,11 @@ class RemoteCluster:
         stores = [WorkerStore(worker.address, self._token, certificates) for worker in workers]
 
         # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
-        jobs = self.jobs(ListJobs(user=user, states=(JobState.COMMITTED,)))
-        full_runs = (job for job in jobs if job.stages and not trial_warning_of(job))
-        committed = (job for job in full_runs if job.output == output)
-        return ClusterStores(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
+        jobs = self.jobs(ListJobs(user=user))
+        runs = [job for job in jobs if job.output == output and job.stages and not trial_warning_of(job)]
+        committed = (parse_rfc3339(job.submitted_at) for job in runs if job.state == JobState.COMMITTED)
+        last = max(runs, key=lambda job: job.id, default=None)
+        advice = (
+            f"the last job for it, {last.id}, has not committed" if last and last.state != JobState.COMMITTED else ""
+        )
+        return ClusterStores(stores, max(committed, default=-1), advice)

@@ -64,7 +64,9 @@ class WorkCollector:
         history = History(lineage)
         history.add(store)
         owner = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
-        line = f"{owner}: {len(history.tasks)} finished tasks in {store}"
+        # A resumed run records the same files again.
+        sizes = {task.record.files: task.record.stored_bytes for task in history.tasks if task.is_complete}
+        line = f"{owner}: {len(history.tasks)} finished tasks in {store}, {sum(sizes.values()):,} bytes"
         if any(run.job in self._running for run in history.runs.values()):
             return f"{line}; still running"
         if not delete:

@@ -238,6 +238,8 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
     # A hash of the `on_error`, `retries` and `timeout` of each function of a dataset that has one of them.
     policies: dict[str, str] = msgspec.field(default_factory=dict)
+    is_fresh: bool = False  # It does not resume, although its lineage has work that it could reuse.
+    may_repeat_calls: bool = False  # The last run has stopped at unusable work, so the user knows of it.
 
     def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
         """Return the location of the record that an attempt may reuse."""

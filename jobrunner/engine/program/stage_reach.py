@@ -8,6 +8,7 @@ Each hash has a name that tells the user what has changed. Comments and line num
 """
 
 import ast
+import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -27,7 +28,7 @@ from jobrunner.engine.program.modules import imported_names, module_of_globals, 
 from jobrunner.engine.program.reach import READS_ANY_ATTRIBUTE, Place, Reach, ReachedValue, Walk
 from jobrunner.engine.program.sources import MAIN_ALIAS, ModuleSource, ProgramFiles
 from jobrunner.support.annotations import annotations_of
-from jobrunner.support.bytecode import global_names, passed_globals
+from jobrunner.support.bytecode import global_names, passed_globals, passed_words
 from jobrunner.support.encoding.defaults import changed_fields
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -53,7 +54,7 @@ class StageReach(msgspec.Struct, frozen=True):
     packages: Set[str]  # The top-level names of the modules that do not ship with the job.
     names: Set[str]  # The globals and attributes that the code uses.
     reads_arguments: bool  # It may read `sys.argv`.
-    texts: frozenset[str]  # The strings other than docstrings.
+    texts: frozenset[str]  # The strings other than docstrings and the names of fields.
 
     @property
     def imports_by_computed_name(self) -> bool:
@@ -63,12 +64,16 @@ class StageReach(msgspec.Struct, frozen=True):
 class Program:
     """A job's code: the `reach` of all its functions, and the `modules` that ship with it.
 
-    Our own objects count only by their names and by the options that were given to them.
+    Our own objects count only by their names and by the options that were given to them. The values of `credentials`
+    do not count, except in expressions.
     """
 
-    def __init__(self, reach: Reach, modules: Sequence[ModuleSource], files: ProgramFiles) -> None:
+    def __init__(
+        self, reach: Reach, modules: Sequence[ModuleSource], files: ProgramFiles, credentials: Sequence[str]
+    ) -> None:
         self.reach = reach
         self.files = files
+        self.credentials = credentials
         self.shipped = {module.name for module in modules}
         self.statements = {
             "__main__" if module.name == MAIN_ALIAS else module.name: statements_of(module.source)
@@ -109,6 +114,7 @@ class _StageWalk(Walk):
         self._labels: dict[int, str] = {}  # Class names, by id.
         self._included: dict[Statement, str] = {}  # The top-level statements to hash, each with its module.
         self._texts: set[str] = set()  # The strings reached, which may name data files.
+        self._is_among_names = False  # Whether the strings that are being hashed may be names of fields or variables.
         # A class often has both the map and the reduce function as methods.
         self._other_stage_functions = others - function_ids(functions.values())
         self._skipped_methods: list[tuple[Any, Place]] = []
@@ -133,9 +139,24 @@ class _StageWalk(Walk):
         super().visit(value)
 
     def _hash(self, name: str, parts: Any) -> tuple[bytes]:
+        if self._job.credentials:
+            # A list and a tuple have different hashes, and an unused credential must change none.
+            parts = type(parts)(map(self._without_credentials, parts))
         if len(parts) <= _STRINGS_MAX and len(self._texts) < 10 * _STRINGS_MAX:
-            self._texts.update(part for part in parts if type(part) is str and len(part) <= TEXT_CHARS_MAX)
+            texts = (part for part in parts if type(part) is str and len(part) <= TEXT_CHARS_MAX)
+            # A field or a function called "results" says nothing about a directory of that name.
+            has_names = self._is_among_names or name == "function"
+            self._texts.update(text for text in texts if not (has_names and text.isidentifier()))
         return super()._hash(name, parts)
+
+    def _without_credentials(self, value: Any) -> Any:
+        for credential in self._job.credentials if type(value) in (str, bytes) else ():
+            value = (
+                value.replace(credential, "\0")
+                if isinstance(value, str)
+                else value.replace(os.fsencode(credential), b"\0")
+            )
+        return value
 
     def _add_function(self, function: FunctionType) -> None:
         super()._add_function(function)
@@ -286,7 +307,16 @@ class _StageWalk(Walk):
             # As for any handle, the statement that defines it is compared instead.
             self.handle = type(value)
             return "handle", value.__name__
-        return super()._represent_object(value)
+
+        was_among_names = self._is_among_names
+        self._is_among_names = type(value) is CodeType or self._is_ours(type(value))
+        result = super()._represent_object(value)
+        self._is_among_names = was_among_names
+        return result
+
+    def _represent(self, value: Any) -> Any:
+        # The items of a set do not pass through `_hash` as they are.
+        return super()._represent(self._without_credentials(value))
 
     def _is_ours(self, code: object) -> bool:
         """Return whether a class or function is jobrunner's own, and a later release may therefore move or edit it."""
@@ -304,7 +334,10 @@ class _StageWalk(Walk):
     def _reduce(self, value: Any) -> list[Any]:
         is_pickled_by_field = isinstance(value, msgspec.Struct) and type(value).__reduce__ is msgspec.Struct.__reduce__
         if is_pickled_by_field and self._is_ours(type(value)):
-            return [type(value), _compared_fields(value)]
+            # A filter that compares rows with a credential gives other rows for another one.
+            constants: Iterable[object] = getattr(value, "_shipped_constants", tuple)()
+            revealed = [ascii(each).encode().hex() for each in constants if self._without_credentials(each) is not each]
+            return [type(value), _compared_fields(value), *revealed]
 
         return library_named(type(value).__module__).definition(value) or super()._reduce(value)
 
@@ -385,6 +418,8 @@ class _StageWalk(Walk):
         task_modules = self._read_imported_modules()
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
+        # These were passed over among the names in the code.
+        words = {word for code in self.codes for word in passed_words(code)}
         return StageReach(
             classes=classes,
             values=values,
@@ -395,7 +430,7 @@ class _StageWalk(Walk):
             packages=self._packages,
             names=self.names.keys(),
             reads_arguments=self._reads_arguments(),
-            texts=frozenset(self._texts - docstrings),
+            texts=frozenset((self._texts | words) - docstrings),
         )
 
     def _read_imported_modules(self) -> dict[str, bytes]:
@@ -405,6 +440,7 @@ class _StageWalk(Walk):
             if name in self._job.shipped and name not in sys.modules:
                 codes, _ = self._files.code_of_unimported(name)
                 hashes[name] = self.fingerprint(list(codes)[:1])
+                self._texts.update(word for code in codes for word in passed_words(code))
             elif name not in self._job.shipped and "." not in name and not self.is_job_module(name):
                 self._packages.add(name)
         return hashes

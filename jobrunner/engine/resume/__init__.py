@@ -9,11 +9,11 @@ A run and the runs that resume it form a lineage, which is one directory in each
     SCOPE.ID/                          SCOPE hashes the user and the output. IDs sort by time
         RUN.ENVIRONMENT.jsonl          a journal: the run, the worker's environment, and a record for each task
         RUN.TOKEN.jsonl                in a checkpoint, each record is an object of its own
-        JOB.expensive                  marks work that a full disk must not cost
+        JOB.expensive                  lists the files that a full disk must not cost
         RUN.TOKEN.N                    the files of an attempt; locally, hard links where possible
 
 `records` defines the journals, `stores` reads and writes them, `signing` derives the key that signs a checkpoint,
-`matching` decides what a run may reuse, `upgrades` when another release's work stops it, and `retention` deletes work.
+`matching` decides what a run may reuse, `upgrades` when an upgrade stops it, and `retention` deletes work.
 Submitters use these modules through `submitter/`, and attempts through `runtime/finished_work.py`. Any new field of a
 plan is part of the fingerprint, unless `submitter/job_fingerprints.py` lists it as irrelevant.
 

@@ -31,10 +31,12 @@ from jobrunner.engine.resume.records import (
     JOURNAL,
     POSITION,
     TASK_COUNT,
+    VARIABLE_PREFIX,
     BadRecordsFailure,
     Environment,
     FinishedTask,
     RunRecord,
+    UnusableWork,
     decode_record,
     digest,
     journal_lines,
@@ -86,6 +88,7 @@ class History(msgspec.Struct):
     environments: dict[str, dict[str, str]] = {}
     tasks: list[StoredTask] = []
     failed_by_tasks: set[str] = set()  # The runs with a BadRecordsFailure.
+    last_stopped: str = ""  # The last run with an UnusableWork.
     damaged: int = 0  # The number of unreadable journal lines.
 
     @property
@@ -125,8 +128,27 @@ class History(msgspec.Struct):
                     self.tasks.append(task)
                 case BadRecordsFailure():
                     self.failed_by_tasks.add(record.run)
+                case UnusableWork():
+                    self.last_stopped = max(self.last_stopped, record.run)
                 case None:
                     self.damaged += 1
+
+    def discard_replaced_tasks(self) -> None:
+        """Forget the tasks that a run without `resume` has begun to replace, and put the others in the order of runs.
+
+        Until such a run has finished an expensive task, it spares the stages that it has not reached. A user who forgot
+        `resume` can thus still interrupt it.
+        """
+        for fresh in (run for run in self.runs.values() if run.is_fresh):
+            finished = {task.record.report.attempt.stage for run, task in self.known_tasks() if run is fresh}
+            spared = set() if finished & fresh.expensive_stages else {stage.name for stage in fresh.stages} - finished
+            if finished:
+                self.tasks = [
+                    task
+                    for task in self.tasks
+                    if task.record.run >= fresh.run or task.record.report.attempt.stage in spared
+                ]
+        self.tasks.sort(key=lambda task: task.record.run)
 
     def last_with_too_many_bad_records(self, current: RunRecord) -> str:
         """Return the last run whose bad records exceeded its own limits or those of the `current` run, or ""."""
@@ -135,10 +157,20 @@ class History(msgspec.Struct):
         for (id, _), report in reports.items():
             tallies[id].add(report)
 
+        # A rate is that of a whole stage. The first few tasks of an interrupted one may exceed it by chance.
+        finished = Counter((id, task.stage) for id, task in reports)
+        interrupted = {
+            run.run
+            for run, task in self.known_tasks()
+            if any(counts.failed for counts in task.record.report.notes.calls.values())
+            and finished[run.run, task.record.report.attempt.stage] < task.record.stage_tasks
+        }
+
         failed = set(self.failed_by_tasks)
         for id, tally in tallies.items():
             for limits in (self.runs[id], current):
-                exceeds_rate = any(must_fail_job(counts, limits.max_error_rate) for counts in tally.calls.values())
+                rate = None if id in interrupted else limits.max_error_rate
+                exceeds_rate = any(must_fail_job(counts, rate) for counts in tally.calls.values())
                 if exceeds_rate or tally.bad_records_error(limits.bad_records_max):
                     failed.add(id)
         return max(failed, default="")
@@ -252,8 +284,9 @@ class StageMatch(msgspec.Struct):
 
 
 class _Matcher:
-    def __init__(self, run: RunRecord, history: History, *, ignores_code: bool) -> None:
+    def __init__(self, run: RunRecord, history: History, env: dict[str, str] | None, *, ignores_code: bool) -> None:
         self._run = run
+        self._env = env
         self._history = history
         self._ignores_code = ignores_code
         self._last_failed_run = history.last_with_too_many_bad_records(run)
@@ -293,8 +326,12 @@ class _Matcher:
         self._fingerprint = _fingerprint_lookup(run)
         self._latest_fingerprint = _fingerprint_lookup(history.latest)
         self._changed_values_by_run = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
-        last_run, last_task = max(history.known_tasks(), key=lambda pair: pair[0].run)
-        self._upgrade_obstacle = upgrades.obstacle(last_run, history.environments[last_task.record.environment])
+        # The last task decides, since the history is in the order of runs.
+        obstacles = [
+            upgrades.obstacle(past, history.environments[task.record.environment])
+            for past, task in history.known_tasks()
+        ]
+        self._upgrade_obstacle = obstacles[-1] if obstacles else ""
 
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage. Its parent stages must have been matched already."""
@@ -396,6 +433,9 @@ class _Matcher:
         if names := changed.intersection(record.reads) or changed & ancestor_reads:
             return _describe_changes(names)
 
+        if names := self._changed_variables(record):
+            return _describe_changes(names)
+
         earlier = self._history.runs[record.run]
         # Pickles refer to classes by number.
         keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]
@@ -409,8 +449,8 @@ class _Matcher:
             return "they depend on the number of tasks, which changed"
 
         calls = record.report.notes.calls.values()
-        if any(must_fail_job(counts, self._run.max_error_rate) for counts in calls):
-            return "too many of their calls failed"
+        if any(must_fail_job(counts, None) for counts in calls):
+            return "all of their calls failed"
         # The failed run may have reused the tasks of earlier ones.
         if record.run <= self._last_failed_run and any(counts.failed for counts in calls):
             return "their calls failed in a run with too many bad records"
@@ -420,6 +460,15 @@ class _Matcher:
         if task.is_complete:
             return ""
         return _DELETED
+
+    def _changed_variables(self, record: FinishedTask) -> set[str]:
+        """Return the variables of `env=` that differ, apart from credentials. A library may have read any of them."""
+        may_be_unrecorded = not record.env and upgrades.is_of_other_release(
+            self._history.environments[record.environment]
+        )
+        if self._env is None or (may_be_unrecorded and self._ignores_code):
+            return set()
+        return {name for name, _ in self._env.items() ^ record.env.items() if name.startswith(VARIABLE_PREFIX)}
 
     def _may_have_other_bad_records(self, name: str) -> bool:
         """Return whether this stage writes its parent's extra outputs, and these included bad records in any run.
@@ -541,9 +590,9 @@ def _describe_changes(names: Iterable[str]) -> str:
     return f"{first_few(sorted(specific or changed), _NAMES_SHOWN_MAX)} changed"
 
 
-def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
-    """Return what each stage of `run` may reuse."""
-    matcher = _Matcher(run, history, ignores_code=ignores_code)
+def match(run: RunRecord, history: History, env: dict[str, str] | None, *, ignores_code: bool) -> dict[str, StageMatch]:
+    """Return what each stage of `run` may reuse. `env` has its `env_digests`, or is None if any will do."""
+    matcher = _Matcher(run, history, env, ignores_code=ignores_code)
     matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
     matcher.exclude_widened_parts(matches)
     _reuse_unread_tasks(run, matches)

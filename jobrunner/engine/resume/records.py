@@ -6,12 +6,14 @@ append to one journal, and a torn or damaged line affects no other. Records cont
 
 import contextlib
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
+from jobrunner.protocol.secret_masking import is_credential
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import LogTooNew
@@ -30,6 +32,13 @@ SEEDS = (
 )  # In the order of `JobPlan.seeds`.
 POSITION = "the task's number"
 TASK_COUNT = "the number of tasks"
+
+# These precede the names of environment variables.
+VARIABLE_PREFIX = "environment variable "
+CREDENTIAL_PREFIX = "credential "
+
+# Enough to notice nearly every change of a credential, and too few to confirm a guess.
+_CREDENTIAL_DIGITS = 4
 
 
 class JournalRecord(
@@ -59,6 +68,7 @@ class RunRecord(JournalRecord, frozen=True):
     earlier_code: tuple[EarlierCode, ...] = ()  # The reused tasks that ran with an earlier version of the code.
     max_error_rate: float | None = None
     bad_records_max: int = 0  # 0 means no limit.
+    is_fresh: bool = False  # It ran without `resume`, so it discards the work of the runs before it.
 
     @property
     def expensive_stages(self) -> set[str]:
@@ -70,6 +80,12 @@ class BadRecordsFailure(JournalRecord, frozen=True):
 
     That task has no `FinishedTask`, so the counts of the finished tasks would not reveal the failure.
     """
+
+    run: str
+
+
+class UnusableWork(JournalRecord, frozen=True):
+    """Records that a run has stopped, because it could not reuse the expensive work that it had announced."""
 
     run: str
 
@@ -96,6 +112,7 @@ class FinishedTask(JournalRecord, frozen=True):
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file or variable that it has read.
     reuse_blocker: str = ""  # If `opened` could not be observed, the reason. No other run may then reuse the task.
     stage_tasks: int = 0  # The number of tasks of its stage, after small partitions were merged.
+    env: dict[str, str] = {}  # See `env_digests`. Unlike `opened`, these never reach a plan.
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -103,9 +120,18 @@ class FinishedTask(JournalRecord, frozen=True):
             return (self.block, *self.parts)
         return self.parts
 
+    @property
+    def stored_bytes(self) -> int:
+        """The size of its files."""
+        return (
+            sum(file.bytes for file in self.report.files) if isinstance(self.report, OutputResult) else self.block_bytes
+        )
+
+
+type Record = RunRecord | Environment | FinishedTask | BadRecordsFailure | UnusableWork
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(RunRecord | Environment | FinishedTask | BadRecordsFailure).decode
+_decode = msgspec.json.Decoder(Record).decode
 _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
@@ -127,6 +153,17 @@ def parameter(name: str) -> str:
 def policy_of(function: str) -> str:
     """Return the key of a function's `on_error`, `retries` and `timeout` in `RunRecord.values`."""
     return f"the policy for the bad records of {function}"
+
+
+def env_digests(env: Mapping[str, str | None], lineage: str) -> dict[str, str]:
+    """Return a hash for each variable of `env=`, under the name that messages use."""
+    digests = {}
+    for name, value in env.items():
+        prefix, digits = (
+            (CREDENTIAL_PREFIX, _CREDENTIAL_DIGITS) if is_credential(name, value) else (VARIABLE_PREFIX, None)
+        )
+        digests[prefix + escape_surrogates(name)] = digest(lineage, ascii((name, value)))[:digits]
+    return digests
 
 
 def run_of(plan: JobPlan) -> RunRecord:
@@ -160,6 +197,7 @@ def run_of(plan: JobPlan) -> RunRecord:
         earlier_code=plan.output.earlier_code,
         max_error_rate=plan.input.max_error_rate,
         bad_records_max=plan.input.count_max,
+        is_fresh=resume.is_fresh,
     )
 
 
@@ -177,14 +215,14 @@ def encode_records(*records: JournalRecord) -> bytes:
     return b"".join([b"\n%08x %b" % (crc32(data), data) for data in map(_encode, records)])
 
 
-def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | BadRecordsFailure | None:
+def decode_record(line: bytes) -> Record | None:
     """Return the record of one line, or None if it is damaged. Raises LogTooNew for a format of another release."""
     # After the checksum's 8 hexadecimal digits and a space.
     data = line[9:]
     if line[:9] != b"%08x " % crc32(data):
         return None
     try:
-        record: RunRecord | Environment | FinishedTask | BadRecordsFailure = _decode(data)
+        record: Record = _decode(data)
     except msgspec.ValidationError as error:
         raise other_release("a record of finished work", error) from None
     except msgspec.MsgspecError:

@@ -1,7 +1,7 @@
 """Deletes saved task output from a local directory if it is too old or too large, or if the disk is nearly full.
 
 A file with a second hard link belongs to a running job and takes no extra space, so deleting it would free none.
-The work of a job with an expensive function is never deleted to make room on the disk. A job that lacks room names it.
+The output of an expensive stage is never deleted to make room on the disk. A job that lacks room names it.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from jobrunner.support.system.ownership import other_writers
 # The name of the store in a worker's directory, and in the user's cache.
 FINISHED = "finished"
 
-# An empty file with a job's id and this suffix marks a lineage that has answers of an expensive function.
+# A file with a job's id and this suffix lists the output of its expensive stages. An empty one stands for all files.
 EXPENSIVE = ".expensive"
 
 # A disk is nearly full if its free space is below a reserve: a tenth of its size, clamped to these bounds.
@@ -43,14 +43,19 @@ class _Usage(msgspec.Struct):
 
     path: str
     written_at: float
-    files: list[tuple[int, str]] = []  # The size and path of each data file without a second hard link.
+    # For each data file without a second hard link: whether it is cheap to compute, its size and its path.
+    files: list[tuple[bool, int, str]] = []
     journal_bytes: int = 0  # The size of its journals, the files that record which tasks have finished.
     is_in_use: bool = False  # A running job has a hard link to one of its files.
     expensive_job: str = ""  # The last job that has marked it.
 
     @property
     def bytes(self) -> int:
-        return self.journal_bytes + sum(size for size, _ in self.files)
+        return self.journal_bytes + sum(size for _, size, _ in self.files)
+
+    @property
+    def cheap_bytes(self) -> int:
+        return sum(size for is_cheap, size, _ in self.files if is_cheap)
 
 
 def cache_store() -> DirectoryStore:
@@ -117,8 +122,10 @@ def prune(root: str, limits: ResumeSection, *, is_full: bool = False) -> None:
         spared = set(_spared_paths(root, reversed(usages)))
         for usage in usages:
             is_expired = usage.written_at < expired_at and not usage.is_in_use
-            if is_expired or (usage.path not in spared and (is_full or is_disk_nearly_full(root))):
+            if is_expired:
                 excess -= _shrink(usage, usage.bytes)
+            elif usage.path not in spared and (is_full or is_disk_nearly_full(root)):
+                excess -= _shrink(usage, max(usage.cheap_bytes, excess))
             elif excess > 0:
                 excess -= _shrink(usage, excess)
 
@@ -127,11 +134,15 @@ def _spared_paths(root: str, newest_first: Iterable[_Usage]) -> Iterator[str]:
     disk = disk_status(root)
     bytes_left = min(disk.f_blocks * disk.f_frsize // _SPARED_DIVISOR, _SPARED_BYTES_MAX)
     for usage in newest_first:
-        if usage.expensive_job:
+        if usage.cheap_bytes <= bytes_left and not _lacks_inodes(disk):
+            bytes_left -= usage.cheap_bytes
             yield usage.path
-        elif usage.bytes <= bytes_left and not _lacks_inodes(disk):
-            bytes_left -= usage.bytes
-            yield usage.path
+
+
+def mark_expensive(directory: str, job: str, names: Iterable[str]) -> None:
+    """Protect files of a lineage from a full disk. Raises OSError."""
+    with open(os.path.join(directory, job + EXPENSIVE), "a") as marker:
+        marker.write(" ".join(names) + "\n")
 
 
 def describe_expensive_work(root: str) -> str:
@@ -161,6 +172,9 @@ def _usage(path: str) -> _Usage:
     # Another process may be deleting it.
     with contextlib.suppress(FileNotFoundError), os.scandir(path) as entries:
         usage.written_at = os.stat(path).st_mtime
+        markers = [marker.read_text(errors="replace") for marker in Path(path).glob(f"*{EXPENSIVE}")]
+        # The names of an attempt's files differ only in their last part.
+        expensive = {name.rpartition(".")[0] for marker in markers for name in marker.split()}
         for entry in entries:
             status = entry.stat()
             if entry.name.endswith(JOURNAL):
@@ -170,17 +184,18 @@ def _usage(path: str) -> _Usage:
             elif status.st_nlink > 1:
                 usage.is_in_use = True
             else:
-                usage.files.append((status.st_size, entry.path))
+                is_cheap = all(markers) and entry.name.rpartition(".")[0] not in expensive
+                usage.files.append((is_cheap, status.st_size, entry.path))
     return usage
 
 
 def _shrink(usage: _Usage, bytes_to_free: int) -> int:
-    """Free about `bytes_to_free` of a lineage, largest files first, and return the bytes freed."""
+    """Free about `bytes_to_free` of a lineage, cheap and large files first, and return the bytes freed."""
     if bytes_to_free >= usage.bytes - usage.journal_bytes and not usage.is_in_use:
         remove_tree(usage.path)
         return usage.bytes
     freed = 0
-    for size, path in sorted(usage.files, reverse=True):
+    for _, size, path in sorted(usage.files, reverse=True):
         if freed < bytes_to_free:
             remove_tree(path)
             freed += size
@@ -201,7 +216,7 @@ def move_to_cache(root: str, limits: ResumeSection) -> None:
             for path in sorted(Path(root, lineage).iterdir(), key=lambda path: path.suffix != JOURNAL):
                 bytes_left -= path.stat().st_size
                 # Append: tasks that wrote directly to the cache used the same name.
-                if path.suffix == JOURNAL:
+                if path.suffix in (JOURNAL, EXPENSIVE):
                     with open(os.path.join(target, path.name), "ab") as journal:
                         journal.write(path.read_bytes())
                 elif bytes_left >= 0 and not is_disk_nearly_full(target):

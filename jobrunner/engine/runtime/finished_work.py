@@ -35,6 +35,7 @@ from jobrunner.engine.runtime.outputs import OutputObserver
 from jobrunner.engine.runtime.user_code import original_error
 from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.distributions import installed_distributions
+from jobrunner.engine.shipping.variables import stored_env
 from jobrunner.engine.shuffle.files.blocks import adopt_block
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
@@ -46,6 +47,7 @@ from jobrunner.support.spec.error_policy import function_counted_as
 from jobrunner.support.spec.file_counts import UNREADABLE
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.spec.plan_values import files_among
+from jobrunner.support.spelling import option
 from jobrunner.support.system.files import make_directories, open_with_named_errors, remove_tree
 
 AttemptResult = MapResult | OutputResult
@@ -61,6 +63,10 @@ _TASKS_WITH_FILE_NAMES_MAX = 100
 _ROW_COPY = "r"  # Follows the stored name of a part in that of its row copy.
 
 
+class _WorkLost(ReuseError):
+    """Finished work is gone, or its worker is. A job survives that, even if it must repeat calls."""
+
+
 def run_or_reuse(
     run: ipc.ExecuteAttempt,
     plan: JobPlan,
@@ -74,7 +80,8 @@ def run_or_reuse(
     `may_rerun` means that the task would run again if a reader found its output missing.
 
     Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
-    the checkpoint is inaccessible. Errors of the local store are ignored.
+    the checkpoint is inaccessible. Raises NonRetryableError if announced work of an expensive function is unusable.
+    Errors of the local store are ignored.
     """
     assert plan.resume is not None
     attempt = _RecordedAttempt(run, plan, progress)
@@ -92,7 +99,7 @@ def run_or_reuse(
         raise
     except Exception as error:
         if getattr(original_error(error), "has_too_many_bad_records", False):
-            attempt.record_bad_records_failure()
+            attempt.record_failure(records.BadRecordsFailure(plan.resume.run))
         raise
     finally:
         attempt.close()
@@ -135,16 +142,21 @@ class _RecordedAttempt(OutputObserver):
         if location := self._resume.record_of(self._start.attempt):
             try:
                 store, record = self._load_earlier_record(*location)
+                if record.input != self._hash_input_digests():
+                    raise ReuseError("a task that they read produced different output")
                 if may_rerun and self._is_unread():
                     return self._copy(store, replace(record, block=""))
                 result = self._copy(store, record)
             except ReuseError as reason:
+                self._refuse_to_pay_again(reason)
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
                 # A copy that turned out to be damaged has created files.
                 self.close()
             else:
                 self._keep_copy(record, result, store)
                 return result
+        else:
+            self._check_announced_work()
 
         named_files = {path for fingerprint in self._fingerprints for path in fingerprint.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
@@ -234,23 +246,37 @@ class _RecordedAttempt(OutputObserver):
 
         environment = resume.environments[record.environment]
         for name, value in environment.items():
-            if name == upgrades.RELEASE or self._environment.values.get(name) == value:
-                continue
-            if upgrades.is_of_other_release(environment) and self._stage.is_expensive:
-                raise NonRetryableError(upgrades.refusal(environment, f"{name} changed"))
-            raise ReuseError(f"{name} changed")
+            if name != upgrades.RELEASE and self._environment.values.get(name) != value:
+                raise ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
-            versions = {opened_files.observer.version_of(copy) for copy in ray_packages.current_copies(path)}
-            if (versions or {""}) != {version}:
-                if path.startswith((opened_files.VARIABLE_PREFIX, COMMAND_LINE)):
+            copies = ray_packages.current_copies(path)
+            if not (
+                all(opened_files.observer.has_version(copy, version) for copy in copies) if copies else not version
+            ):
+                if path.startswith((records.VARIABLE_PREFIX, COMMAND_LINE)):
                     raise ReuseError(f"{path} changed")
                 if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
                     raise ReuseError("a file that the code opens changed")
                 raise ReuseError(f"the file {path!r} changed")
-
-        if record.input != self._hash_input_digests():
-            raise ReuseError("a task that they read produced different output")
         return store, record
+
+    def _check_announced_work(self) -> None:
+        """Before a new task makes calls, try the record of another one. Their own attempts may come too late."""
+        location = next(filter(None, self._resume.reusable.get(self._stage.name, ())), None)
+        if location and self._stage.is_expensive:
+            try:
+                self._load_earlier_record(*location)
+            except ReuseError as reason:
+                self._refuse_to_pay_again(reason)
+
+    def _refuse_to_pay_again(self, reason: ReuseError) -> None:
+        """Stop the run, and let the next one go on. Otherwise one changed file would cost all finished tasks."""
+        if self._stage.is_expensive and not self._resume.may_repeat_calls and not isinstance(reason, _WorkLost):
+            self.record_failure(records.UnusableWork(self._resume.run))
+            raise NonRetryableError(
+                f"resume: cannot reuse finished calls after all, because {reason}. They are kept: undo that change and "
+                f"resume, or run with {option('resume', True)} once more to repeat the tasks that it affects"
+            ) from None
 
     @contextlib.contextmanager
     def _translating_errors(self, store: WorkStore) -> Iterator[None]:
@@ -260,11 +286,11 @@ class _RecordedAttempt(OutputObserver):
         """
         unreachable_marker = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
         if unreachable_marker.exists():
-            raise ReuseError(f"{store} could not be read")
+            raise _WorkLost(f"{store} could not be read")
         try:
             yield
         except FileNotFoundError:
-            raise ReuseError("their output was deleted") from None
+            raise _WorkLost("their output was deleted") from None
         except CorruptData:
             raise ReuseError("their output is damaged") from None
         except OSError as error:
@@ -272,7 +298,7 @@ class _RecordedAttempt(OutputObserver):
                 raise StorageFailed(f"cannot read the checkpoint: {error}") from None
             if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
                 make_directories(unreachable_marker, levels=2)
-            raise ReuseError(f"{store} could not be read") from None
+            raise _WorkLost(f"{store} could not be read") from None
 
     def _is_checkpoint(self, store: WorkStore) -> bool:
         return self._checkpoint is not None and store.url == self._checkpoint.url
@@ -400,6 +426,7 @@ class _RecordedAttempt(OutputObserver):
             environment=self._environment.id,
             report=replace(result, notes=notes),
             stage_tasks=self._start.stage_tasks,
+            env=records.env_digests(stored_env(self._plan.large_blobs), resume.lineage),
         )
         if has_block:
             size = os.path.getsize(self._run.block_file)
@@ -421,13 +448,13 @@ class _RecordedAttempt(OutputObserver):
         else:
             self._upload(self._checkpoint, with_new_files, paths)
 
-    def record_bad_records_failure(self) -> None:
+    def record_failure(self, record: records.BadRecordsFailure | records.UnusableWork) -> None:
         resume = self._resume
         name = f"{resume.lineage}/{resume.run}.{self._start.token}{records.JOURNAL}"
         for store in filter(None, [*map(self._open, self._local_stores[:1]), self._checkpoint]):
             with contextlib.suppress(OSError):
                 store.create(resume.lineage)
-                store.write(name, [encode_records(records.BadRecordsFailure(resume.run))])
+                store.write(name, [encode_records(record)])
 
     def _path_of(self, writer: OutputWriter) -> str:
         """Return the local path of an output file or of its complete copy, or ""."""
@@ -455,8 +482,6 @@ class _RecordedAttempt(OutputObserver):
             # Slots that race here each write the first lines, which is harmless.
             make_directories(directory, levels=2)
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            if any(stage.is_expensive for stage in self._plan.stages):
-                Path(directory, self._plan.job + retention.EXPENSIVE).touch(0o600)
             first_records = (self._environment,)
             if self._plan.listing is None:
                 first_records = (records.run_of(self._plan), *first_records)
@@ -464,6 +489,8 @@ class _RecordedAttempt(OutputObserver):
         try:
             if first_records:
                 os.write(descriptor, encode_records(*first_records))
+            if self._stage.is_expensive:
+                retention.mark_expensive(directory, self._plan.job, record.files)
             self._link_run(f"{directory}/{record.run}.run{records.JOURNAL}")
             if all(self._link(path, f"{directory}/{name}") for path, name in zip(paths, record.files, strict=False)):
                 for number, copy in self._row_copies.items():
@@ -580,5 +607,5 @@ def process_environment() -> Environment:
     values[_HASH_SEED] = digest(hash("jobrunner"))
     for name, distribution in installed_distributions().items():
         values.setdefault(f"package {name}", distribution.version)
-    values[f"{opened_files.VARIABLE_PREFIX}TZ"] = digest(os.environb.get(b"TZ"))
+    values[f"{records.VARIABLE_PREFIX}TZ"] = digest(os.environb.get(b"TZ"))
     return Environment(digest(values), values)

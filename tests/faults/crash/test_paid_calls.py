@@ -2,7 +2,8 @@
 
 Each call logs its attempt. After each kill, the masters say which attempts had finished, and the records of those must
 not appear in the log again. The exception is a job that has lost the worker with their results: it does not wait for
-that worker to return. JOBRUNNER_SEED and JOBRUNNER_SEEDS choose the seeds.
+that worker to return. Some runs start afresh. Once such a run has finished a task of the function, no earlier answer
+may be committed. JOBRUNNER_SEED and JOBRUNNER_SEEDS choose the seeds.
 """
 
 import os
@@ -30,9 +31,10 @@ IDS = [id for id in range(ROWS) if id % 5]
 
 def ask(log, row):
     time.sleep(0.02)
+    job = parse_id_path(str(jr.task().attempt_id)).job
     with open(log, "a") as calls:
         calls.write(f"{jr.task().attempt_id} {row['id']}\n")
-    return {"id": row["id"], "shop": row["id"] % 7, "receipt": uuid.uuid4().hex}
+    return {"id": row["id"], "shop": row["id"] % 7, "receipt": uuid.uuid4().hex, "job": job}
 
 
 def ask_all(log, row):
@@ -72,14 +74,17 @@ CALLS = [
     lambda rows, log: rows.map_batches(partial(ask_batch, log), expensive=True, batch_size=4),
     lambda rows, log: rows.groupby("id").map_groups(partial(ask_group, log), expensive=True),
 ]
-# The steps after the function, and the column `n` that they give.
+# The steps after the function, and the column `n` that they give. They keep the oldest job that gave an answer.
 ENDINGS = [
-    (lambda rows: rows.select(n=jr.col("id") * 2), [2 * id for id in IDS]),
-    (lambda rows: rows.filter(jr.col("shop") == 1).select(n=jr.col("id")), [id for id in IDS if id % 7 == 1]),
-    (lambda rows: rows.map(lambda row: {"n": row["id"]}, schema={"n": "int64"}), IDS),
-    (lambda rows: rows.sort("id").select(n=jr.col("id")), IDS),
+    (lambda rows: rows.select("job", n=jr.col("id") * 2), [2 * id for id in IDS]),
+    (lambda rows: rows.filter(jr.col("shop") == 1).select("job", n=jr.col("id")), [id for id in IDS if id % 7 == 1]),
     (
-        lambda rows: rows.groupby("shop").aggregate(n=jr.Sum("id")),
+        lambda rows: rows.map(lambda row: {"job": row["job"], "n": row["id"]}, schema={"job": "string", "n": "int64"}),
+        IDS,
+    ),
+    (lambda rows: rows.sort("id").select("job", n=jr.col("id")), IDS),
+    (
+        lambda rows: rows.groupby("shop").aggregate(job=jr.Min("job"), n=jr.Sum("id")),
         [sum(id for id in IDS if id % 7 == shop) for shop in range(7)],
     ),
 ]
@@ -95,6 +100,7 @@ class Ledger:
         self.holders = {}  # For each settled record, the worker that has its result.
         self.interrupted = set()
         self.losses = set()  # The job and the worker of each kill.
+        self.fresh_job = ""  # The last job without `resume` that is known to have finished a task of the function.
 
     def calls(self):
         lines = self.path.read_text().splitlines(keepends=True)
@@ -121,6 +127,19 @@ class Ledger:
             for attempt in finished.intersection(attempts):
                 self.settled.setdefault(id, len(attempts))
                 self.holders.setdefault(id, workers[attempt])
+
+    def start_afresh(self):
+        self.settled = {}
+        self.holders = {}
+
+    def wait_for_finished_task(self, fresh):
+        def is_over():
+            self.settle(fresh)
+            return self.settled or fresh.status().state in ENDED
+
+        wait_until(is_over, timeout_s=120)
+        if self.settled:
+            self.fresh_job = fresh.id
 
     def repeated(self):
         attempts = self.attempts_by_record()
@@ -149,14 +168,16 @@ def test_no_call_of_a_finished_task_is_repeated(cluster, tmp_path, seed):
     ledger = Ledger(tmp_path / "calls")
     answers = chance.choice(CALLS)(chance.choice(SOURCES)(tmp_path), str(ledger.path))
 
-    def submit(rows):
+    def submit(rows, *, resume=True):
         job = rows.to_job(chance.choice(["jsonl", "parquet", "csv"]))
-        return cluster.client.submit(job, output=tmp_path / "out", resume=True)
+        return cluster.client.submit(job, output=tmp_path / "out", resume=resume)
 
     # These runs cannot commit, however far they get.
-    for _ in range(2):
+    for resume in chance.choice([(True, True), (True, False), (True, False, True)]):
         ending, _ = chance.choice(ENDINGS)
-        handle = submit(ending(answers).map(broken))
+        if not resume:
+            ledger.start_afresh()
+        handle = submit(ending(answers).map(broken), resume=resume)
         for _ in range(chance.randrange(3)):
             ledger.wait_for_calls(handle, chance.randrange(20, 80))
             ledger.settle(handle)
@@ -166,6 +187,8 @@ def test_no_call_of_a_finished_task_is_repeated(cluster, tmp_path, seed):
             cluster.start_missing()
         ledger.wait_for_calls(handle, chance.randrange(40, 120))
         ledger.settle(handle)
+        if not resume:
+            ledger.wait_for_finished_task(handle)
         if handle.status().state not in ENDED:
             handle.kill()
         handle.ended(120, cleanup=True)
@@ -173,5 +196,6 @@ def test_no_call_of_a_finished_task_is_repeated(cluster, tmp_path, seed):
     ending, expected = chance.choice(ENDINGS)
     result = submit(ending(answers)).wait(120)
     assert sorted(int(row["n"]) for row in jr.open_output(tmp_path / "out")) == sorted(expected)
+    assert min(row["job"] for row in jr.open_output(tmp_path / "out")) >= ledger.fresh_job
     assert ledger.settled
     assert not ledger.repeated(), [stage.reruns for stage in result.status.stages]

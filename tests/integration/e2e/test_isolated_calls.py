@@ -195,6 +195,9 @@ def test_resume_knows_the_timeout_and_what_the_child_has_read(text, timeout, reu
         run(60)
     (tmp_path / "fixed").touch()
     (tmp_path / "table").write_text(text)
+    if text != "a":
+        with pytest.raises(jr.TaskError, match=r"cannot reuse .*table' changed"):
+            run(timeout, resume=True)
     result = run(timeout, resume=True)
     assert result.status.stages[0].reused == reused
     assert list(jr.open_output(tmp_path / "out")) == [{"id": 2, "text": text}]

@@ -163,7 +163,9 @@ def test_file_read_once_for_a_slot_counts_for_all_its_tasks(home: Home) -> None:
     home.run(*job, status=1)
     assert f"{FILES} of {FILES} in map" in home.run(*job, status=1)[1]
     (home.path / "factor").write_text("2")
-    assert "because the file 'factor' changed" in home.run(*job, "--param", "divisor=1")[1]
+    # A function with `setup_slot()` is expensive, so the first resumed run stops.
+    for status in (1, 0):
+        assert "because the file 'factor' changed" in home.run(*job, "--param", "divisor=1", status=status)[1]
     assert home.totals == [(key, total * 2) for key, total in TOTALS]
 
 
@@ -409,7 +411,7 @@ def test_cluster_reuses_work_from_any_worker_until_gc_or_commit(home: Home, clus
     assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume", "--mode", "overwrite")[1]
     assert (home.calls, home.totals) == (sorted([0, *range(FILES), *range(FILES)]), TOTALS)
     wait_until(lambda: not any(cluster.directory.glob(f"worker-{1 - holder}/finished/*")), what="the deletion")
-    assert "nothing to reuse" in home.run(*words, "--resume", "--mode", "overwrite")[1]
+    assert "resume:" not in home.run(*words, "--resume", "--mode", "overwrite")[1]
 
 
 def test_replacing_every_worker_reruns_no_task_in_the_checkpoint(home: Home, cluster: LocalCluster) -> None:

@@ -101,6 +101,7 @@ def test_only_one_task_waits_for_a_silent_store(project: Project, monkeypatch: p
 
 
 def test_nothing_is_reused_unless_asked_for_by_same_user(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
     fail_in_reduce(project, user="ann")
     assert project.run({"resume.bytes_max": 0}, user="ann").reused == NO_MAPS
     assert project.resume(user="bob").reused == NO_MAPS
@@ -793,8 +794,8 @@ def test_bad_records_of_reused_maps_reach_the_output(project: Project) -> None:
     assert b"oops" in outcome.files["out/_bad_records/part-00002.jsonl"]
 
 
-@pytest.mark.parametrize(("lines", "rate"), [("b oops\n", None), ("a 1\nb oops\n", 0.4)])
-def test_task_with_too_many_failed_calls_is_not_reused(project: Project, lines: str, rate: float | None) -> None:
+@pytest.mark.parametrize(("lines", "rate"), [("b oops\n", None), ("b oops\n", 0.4)])
+def test_task_whose_calls_all_failed_is_not_reused(project: Project, lines: str, rate: float | None) -> None:
     """The cause may be a service that is up again."""
     project.write("in/1.txt", lines)
     fail_in_reduce(project, "reduce=total", "reduce=total, on_error='skip'")
@@ -1276,5 +1277,6 @@ def test_resume_without_work_suggests_more_tasks_if_there_is_one(
     project: Project, mappers: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     project.write("flow.py", FLOW)
+    caplog.set_level("INFO")
     project.plan({"input.split_files_max": 100}, resume=True, mappers=mappers)
     assert ("mappers= divides it" in caplog.text) == (mappers == 1)

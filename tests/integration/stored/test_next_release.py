@@ -2,6 +2,8 @@
 
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -89,6 +91,22 @@ def test_unusable_work_stops_resume_before_a_call(edit, cause, project, tmp_path
     stopped = run_script(f"{RUN} --resume", project, check=False)
     assert stopped.returncode != 0
     assert re.search(f"cannot reuse .* because .*{cause}", stopped.stderr)
+    assert Path("calls").read_text() == "a\nb\n"
+
+
+@pytest.mark.extended
+def test_newer_python_stops_resume_and_is_named(project):
+    uv = Path(sys.executable).with_name("uv")
+    newer = f">=3.{sys.version_info.minor + 1}"
+    if subprocess.run([uv, "venv", "--no-python-downloads", "--python", newer, "newer"], check=False).returncode:
+        pytest.skip("no newer Python is installed")
+    python = project / "newer/bin/python"
+    subprocess.run([uv, "pip", "install", "--python", python, "--requirements", ROOT / "pyproject.toml"], check=True)
+
+    fail_with(ROOT, project)
+    stopped = run_script(f"{RUN} --resume", project, python=python, check=False)
+    assert stopped.returncode == 2
+    assert f"because they ran on Python 3.{sys.version_info.minor}." in stopped.stderr
     assert Path("calls").read_text() == "a\nb\n"
 
 

@@ -73,3 +73,13 @@ def test_returns_only_none() -> None:
         assert bytecode.returns_only_none(code_of(body)), body
     for value in ("1", "'None'", "row", "row or None", "row if self else None"):
         assert not bytecode.returns_only_none(code_of(f"yield 1; return {value}")), value
+
+
+def test_passed_words_leave_out_keys_and_keywords() -> None:
+    def function(row, read):
+        row["assigned"] = "stored"
+        found = {"key": "value", "other": read("argument", keyword=row["item"])}
+        keyed = {item: (item, "computed") for item in ("listed", "no word")}
+        return found, keyed, row.get("got", "default"), "tested" in row
+
+    assert bytecode.passed_words(function.__code__) == {"stored", "value", "argument", "listed", "default", "computed"}

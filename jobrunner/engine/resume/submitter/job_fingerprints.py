@@ -6,6 +6,7 @@ A fingerprint omits our own options while they have their defaults, and the modu
 survives a release that adds an option or moves code.
 """
 
+import os
 from collections.abc import Set
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,8 @@ from jobrunner.engine.resume import upgrades
 from jobrunner.engine.resume.records import digest
 from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
 from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.engine.shipping.variables import resolve_env
+from jobrunner.protocol.secret_masking import credentials_in
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.encoding.defaults import changed_fields, without_defaults
 from jobrunner.support.ids import StageName
@@ -65,7 +68,8 @@ class JobCodeFingerprints:
 
     def __init__(self, job: JobGraph, snapshot: Reach, code: bytes) -> None:
         self.job = job
-        self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
+        self.env = resolve_env(job.env)
+        self.fingerprinter = JobFingerprinter(snapshot, open_code(code), credentials_in(os.environ, self.env))
         formats: dict[int | str, object] = snapshot.roots.formats
         functions = function_ids(function for stage in job.stages for _, function in stage.functions.by_role())
         named_formats = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}

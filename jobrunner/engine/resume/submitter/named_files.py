@@ -1,7 +1,7 @@
 """Detection of data files and directories in a stage's code. A native library may read these without an audit event.
 
-Tasks record these files as if they had opened them (see `resume/task/opened_files.py`). Only the suffixes of data and
-model files are recognized, so that a log or a marker file does not prevent reuse.
+Tasks record these files as if they had opened them (see `resume/task/opened_files.py`). Only the suffixes of data,
+model and configuration files are recognized, so that a log or a marker file does not prevent reuse.
 """
 
 import glob
@@ -17,7 +17,8 @@ _DEPTH_MAX = 2
 _PATH_CHARS_MAX = 1_000
 _SUFFIX = (
     r"\.(?i:parquet|pq|arrow|feather|ipc|orc|avro|[ct]sv|txt|(?:nd|geo)?jsonl?|xml|xlsx?|db|sqlite3?|duckdb|mmdb|np[yz]"
-    r"|h5|hdf5|nc|mat|onnx|safetensors|gguf|pth?|bin|model|faiss|index|shp|gpkg|tiff?|tar|tgz|gz|bz2|zst)"
+    r"|h5|hdf5|nc|mat|onnx|safetensors|gguf|pth?|bin|model|faiss|index|shp|gpkg|tiff?|tar|tgz|gz|bz2|zst"
+    r"|ya?ml|toml|ini|cfg|conf|md|pkl|pickle)"
 )
 _WHOLE_PATH = re.compile(rf".*{_SUFFIX}")
 
@@ -31,6 +32,9 @@ _EMBEDDED_DIRECTORY = re.compile(rf"(?<!{_PATH_CHARACTER})/?(?:[\w.-]++/)++(?![\
 # These modules of the standard library are native or run programs. SQLite raises no audit event for ATTACH.
 _UNAUDITED_MODULES = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
 
+# These raise no audit event either, so a task would not notice that an optional file has appeared.
+EXISTENCE_TESTS = frozenset({"exists", "lexists", "is_file", "isfile", "stat", "access", "getsize", "getmtime"})
+
 
 def may_read_unaudited(packages: Iterable[str], names: Collection[str]) -> bool:
     """Return whether code that uses these top-level modules and these names may read files without audit events."""
@@ -40,7 +44,9 @@ def may_read_unaudited(packages: Iterable[str], names: Collection[str]) -> bool:
     return any(name in _UNAUDITED_MODULES or name not in sys.stdlib_module_names for name in modules)
 
 
-def named_files(texts: Collection[str], module_directories: Collection[str], own: Collection[str]) -> tuple[str, ...]:
+def named_files(
+    texts: Collection[str], module_directories: Collection[str], own: Collection[str], *, with_directories: bool
+) -> tuple[str, ...]:
     """Return the directories in `texts`, and the paths of data files, which need not exist on this machine.
 
     The code may join such a name to a directory that is named in `texts`, or to one of `module_directories`.
@@ -53,7 +59,7 @@ def named_files(texts: Collection[str], module_directories: Collection[str], own
     for _ in range(_DEPTH_MAX):
         subdirectories = (os.path.join(directory, text) for directory in directories for text in parts)
         directories = list(dict.fromkeys([*directories, *filter(os.path.isdir, subdirectories)]))[:_DIRECTORIES_MAX]
-    joined = (os.path.join(directory, name.lstrip("/")) for directory in directories for name in names)
+    joined = [os.path.join(directory, name.lstrip("/")) for directory in directories for name in names]
 
     # The two ends of a computed name, such as f"rates-{year}.parquet".
     starts = [glob.escape(part) for part in parts if part.endswith(("-", "_", "=")) and part.strip("-_=")]
@@ -61,9 +67,12 @@ def named_files(texts: Collection[str], module_directories: Collection[str], own
     computed = sorted(path for start in starts for end in ends for path in glob.glob(f"{start}*{end}"))
 
     changing = {*own, *map(os.path.realpath, ["", tempfile.gettempdir(), *module_directories])}
-    data_directories = [os.path.normpath(path) for path in directories if not _contains_any(path, changing)]
+    data_directories = [
+        os.path.normpath(path) for path in directories if with_directories and not _contains_any(path, changing)
+    ]
     other_files = [path for path in computed if os.path.realpath(path) not in own]
-    paths = dict.fromkeys([*filter(os.path.isfile, joined), *data_directories, *names, *other_files])
+    # Missing files come last, so that the limit drops them first.
+    paths = dict.fromkeys([*filter(os.path.isfile, joined), *data_directories, *names, *other_files, *joined])
     # The plan cannot hold surrogates.
     return tuple(filter(str.isprintable, paths))[:_FILES_MAX]
 

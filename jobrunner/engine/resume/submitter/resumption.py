@@ -13,7 +13,7 @@ import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -37,16 +37,26 @@ from jobrunner.engine.planner.plan import JobPlan, ResumePlan, StagePlan
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.resume import upgrades
-from jobrunner.engine.resume.records import JOURNAL, FinishedTask, RunRecord, encode_records, run_of
+from jobrunner.engine.resume.records import (
+    CREDENTIAL_PREFIX,
+    JOURNAL,
+    VARIABLE_PREFIX,
+    FinishedTask,
+    RunRecord,
+    encode_records,
+    env_digests,
+    run_of,
+)
 from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.engine.resume.submitter.job_fingerprints import JobCodeFingerprints, limit_parts
+from jobrunner.protocol.operations import names_for_reuse
 from jobrunner.protocol.stage_graph import StageGraph
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import CorruptData, LogTooNew, SpecError
 from jobrunner.support.format_versions import newer_format
-from jobrunner.support.ids import JobId
+from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
 from jobrunner.support.spelling import option
@@ -65,7 +75,7 @@ class ClusterStores(msgspec.Struct, frozen=True):
 
     stores: Sequence[WorkStore] = ()
     committed_ms: int = 0  # The submission time (Unix) of the cluster's last job that committed the same output.
-    advice: str = ""  # What to tell a user whose finished work is not there.
+    advice: str = ""  # Why finished work that the user may expect is not there. "" if none is expected.
 
 
 # Takes a user, an output and whether the run resumes. None means that there is no need to look.
@@ -150,6 +160,7 @@ def find_history(
 
         if history.damaged:
             warn("resume: ignoring %d damaged records", history.damaged)
+        history.discard_replaced_tasks()
         if any(history.known_tasks()):
             history.runs = {id: replace(run, inputs=_checked_inputs(run)) for id, run in history.runs.items()}
             return history
@@ -283,12 +294,14 @@ class Resumption:
         if self._history is not None and self._code is not None:
             plan = self._resumed_plan(plan, self._code, self._history)
         elif self._is_resuming:
-            logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
-            if len(plan.splits) == 1:
+            # A scheduled job always resumes, and has nothing to reuse while all goes well.
+            say = logger.warning if self._advice else logger.info
+            say("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
+            if all(stage.tasks == 1 for stage in plan.stages if stage.reads_splits or stage.is_expensive):
                 advice = f"one task reads all the input, so a kill loses all its work; {option('mappers')} divides it"
-                logger.warning("resume: %s", advice)
+                say("resume: %s", advice)
             if self._advice:
-                logger.warning("resume: %s", self._advice)
+                say("resume: %s", self._advice)
 
         if self._checkpoint:
             self._begin_checkpoint(plan)
@@ -299,16 +312,16 @@ class Resumption:
     ) -> JobPlan | None:
         """If a run without `resume` could have reused tasks, say so, and return its plan as a run of their lineage.
 
-        A later `resume` continues only the last lineage. With a new one, that work would be out of reach.
+        A later `resume` continues only the last lineage. With a new one, that work would be out of reach at once.
         """
-        joined = code.added_to(plan, replace(resume, lineage=history.lineage), history)
+        joined = code.added_to(plan, replace(resume, lineage=history.lineage, is_fresh=True), history)
         _, matches = self._matched_plan(joined, code, history)
         tasks = sum(len(outcome.reusable) for outcome in matches.values())
         if not tasks:
             return None
         logger.warning(
-            "starting afresh, although %s could reuse %s of job %s; a later resume still can, unless "
-            "`jobrunner gc --delete` discards that work",
+            "starting afresh, although %s could reuse %s of job %s; a later resume still can, until this run has "
+            "finished a task of the same stage, or an expensive one",
             option("resume", True),
             counted(tasks, "finished task"),
             history.latest.job,
@@ -319,7 +332,8 @@ class Resumption:
     def _resumed_plan(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
-        _refuse_loss_to_upgrade(plan, history, ignores_code=self._ignores_code)
+        env = env_digests(code.env, history.lineage)
+        _refuse_loss_to_upgrade(plan, history, env, ignores_code=self._ignores_code)
         # -1 marks a removed class.
         if self._ignores_code and -1 in plan.resume.class_order:
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
@@ -330,7 +344,13 @@ class Resumption:
             _refuse_unknown_reads(matches)
         for line in _describe(plan, matches, history, code.job.operations):
             logger.warning("resume: %s", line)
-        return plan
+        for name in _changed_credentials(matches, env):
+            logger.warning("resume: the %s has changed, which repeats no task", name)
+
+        if history.last_stopped < history.latest.run:
+            return plan
+        logger.warning("resume: the last run stopped at finished tasks that it could not use; such tasks now run again")
+        return replace(plan, resume=replace(cast(ResumePlan, plan.resume), may_repeat_calls=True))
 
     def _matched_plan(
         self, plan: JobPlan, code: "JobCodeFingerprints", history: "History"
@@ -344,7 +364,7 @@ class Resumption:
         # Each stage would keep the splits of its own finished tasks, so shared splits would no longer be equal.
         if not needs_whole_files and not code.job.split_owners():
             plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
-        return with_reusable(plan, history, ignores_code=self._ignores_code)
+        return with_reusable(plan, history, env_digests(code.env, history.lineage), ignores_code=self._ignores_code)
 
     def _begin_checkpoint(self, plan: JobPlan) -> None:
         store = checkpoint_store(self._checkpoint, self._key)
@@ -379,13 +399,13 @@ def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: boo
 
 
 def with_reusable(
-    plan: JobPlan, history: "History", *, ignores_code: bool = False
+    plan: JobPlan, history: "History", env: dict[str, str] | None = None, *, ignores_code: bool = False
 ) -> "tuple[JobPlan, dict[str, StageMatch]]":
     """Return the plan with the location of each reusable task's record, and the outcome for each stage."""
     from jobrunner.engine.resume.matching import match
 
     assert plan.resume is not None
-    matches = match(run_of(plan), history, ignores_code=ignores_code)
+    matches = match(run_of(plan), history, env, ignores_code=ignores_code)
     journals: dict[tuple[str, str], int] = {}
 
     def locate(task: "StoredTask | None") -> tuple[int, int, int] | None:
@@ -421,7 +441,7 @@ def with_reusable(
     return replace(plan, resume=resume, output=output), matches
 
 
-def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", *, ignores_code: bool) -> None:
+def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", env: dict[str, str], *, ignores_code: bool) -> None:
     """Raise SpecError if paid calls of another release or Python would be repeated. See `upgrades.py`."""
     from jobrunner.engine.resume.matching import code_changes
 
@@ -445,11 +465,15 @@ def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", *, ignores_code: 
             raise SpecError(upgrades.refusal(environment, obstacle))
         if not upgrades.is_of_other_release(environment):
             continue
-        for change in code_changes(run, history.runs[last_run], stages, ignores_code=ignores_code):
+        changes = list(code_changes(run, history.runs[last_run], stages, ignores_code=ignores_code))
+        has_unknown_env = any(name.startswith(VARIABLE_PREFIX) for name in env) and not any(each.env for each in paid)
+        if has_unknown_env and not ignores_code:
+            changes.append("they have not recorded the values of env=")
+        if changes:
             own_fix = (
-                "" if ignores_code else f". If the change is yours, {option('ignore_code_changes', True)} keeps them"
+                "" if ignores_code else f". If they are still right, {option('ignore_code_changes', True)} keeps them"
             )
-            raise SpecError(upgrades.refusal(environment, change) + own_fix)
+            raise SpecError(upgrades.refusal(environment, changes[0]) + own_fix)
 
 
 def _paid_tasks_for(run: RunRecord, history: "History") -> Iterator[FinishedTask]:
@@ -489,6 +513,13 @@ def _refuse_unknown_reads(matches: "dict[str, StageMatch]") -> None:
         )
 
 
+def _changed_credentials(matches: "dict[str, StageMatch]", env: dict[str, str]) -> list[str]:
+    recorded = {
+        pair for outcome in matches.values() for task in outcome.reusable.values() for pair in task.record.env.items()
+    }
+    return sorted({name for name, value in recorded if name.startswith(CREDENTIAL_PREFIX) and env.get(name) != value})
+
+
 def _describe(
     plan: JobPlan, matches: "dict[str, StageMatch]", history: "History", operations: Mapping[str, str]
 ) -> Iterator[str]:
@@ -505,8 +536,9 @@ def _describe(
         if stage.balancing is not None and stage.balancing.coalesces:
             coalesced.update(graph.one_to_one_group(stage.name))
     groups = defaultdict[str, list[StagePlan]](list)
-    for stage in plan.stages:
-        groups[operations.get(stage.name, stage.name)].append(stage)
+    for stage_name, name in names_for_reuse(plan.stages, operations).items():
+        if name:
+            groups[name].append(plan.stage(StageName(stage_name)))
 
     for name, stages in groups.items():
         outcomes = [matches[stage.name] for stage in stages]

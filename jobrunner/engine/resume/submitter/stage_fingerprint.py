@@ -7,7 +7,7 @@ import decimal
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import Any
 
 import msgspec
@@ -18,7 +18,7 @@ from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.program.stage_reach import TEXT_CHARS_MAX, Program, StageReach
 from jobrunner.engine.resume.records import digest
 from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_digest, package_digest
-from jobrunner.engine.resume.submitter.named_files import may_read_unaudited, named_files
+from jobrunner.engine.resume.submitter.named_files import EXISTENCE_TESTS, may_read_unaudited, named_files
 from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.bundle import Bundle
 from jobrunner.engine.shipping.loading.process_settings import read_settings
@@ -31,16 +31,17 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
 
     parts: dict[str, str]
     reuse_blockers: list[str]
-    texts: frozenset[str] = frozenset()  # Reachable strings, which may name files that native code reads unobserved.
+    texts: frozenset[str] = frozenset()  # Reachable strings, which may name files that the code uses unobserved.
+    may_read_unaudited: bool = False  # Otherwise it only tests whether they exist.
 
 
 class JobFingerprinter:
     """Computes the fingerprints of a job's stages, from its captured globals and its code bundle."""
 
-    def __init__(self, snapshot: Reach, bundle: Bundle) -> None:
+    def __init__(self, snapshot: Reach, bundle: Bundle, credentials: Sequence[str] = ()) -> None:
         self.snapshot = snapshot
         self.bundle = bundle
-        self._program = Program(snapshot, bundle.modules, local_files)
+        self._program = Program(snapshot, bundle.modules, local_files, credentials)
         self._packages: dict[str, PackageDigest] = {}
 
     def of(self, functions: dict[str, Any], others: Set[int] = frozenset()) -> CodeFingerprint:
@@ -70,8 +71,9 @@ class JobFingerprinter:
         if reach.imports_by_computed_name:
             reuse_blockers.append("the code imports modules by computed names")
         # Such code may open files without a Python audit event.
-        texts = reach.texts if may_read_unaudited(reach.packages, reach.names) else frozenset()
-        return CodeFingerprint(parts=parts, reuse_blockers=reuse_blockers, texts=texts)
+        is_unaudited = may_read_unaudited(reach.packages, reach.names)
+        texts = reach.texts if is_unaudited or EXISTENCE_TESTS & reach.names else frozenset()
+        return CodeFingerprint(parts=parts, reuse_blockers=reuse_blockers, texts=texts, may_read_unaudited=is_unaudited)
 
     def class_names(self) -> list[str]:
         """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
@@ -94,7 +96,7 @@ class JobFingerprinter:
         """Return the data files whose paths occur in the functions' strings, or in the parameters that they read."""
         module_directories = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
         values = (str(value)[:TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
-        files = named_files({*code.texts, *values}, module_directories, own)
+        files = named_files({*code.texts, *values}, module_directories, own, with_directories=code.may_read_unaudited)
         return (*files, COMMAND_LINE) if COMMAND_LINE in code.parts else files
 
     def may_be_seeded(self) -> bool:

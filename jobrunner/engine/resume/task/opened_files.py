@@ -6,7 +6,7 @@ Python raises an audit event whenever it opens a file, lists a directory or conn
 for it. A task depends on its own reads, on those made while importing the job, and on those of earlier tasks that may
 have left state in its process. If some reads cannot be known, the record gives the reason instead, and is never reused.
 
-An environment variable is recorded like a file, with a digest of its value as the version.
+An environment variable is recorded like a file, with a digest of its value as the version, unless it is a credential.
 Native code and child programs raise no events. Named files, arguments and `Job.depends_on` cover what they read.
 """
 
@@ -33,24 +33,24 @@ from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage import client_cache
 from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.program.modules import JOBRUNNER_DIRECTORY, is_installed
+from jobrunner.engine.resume.records import VARIABLE_PREFIX
 from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.resume.task.named_directories import NamedDirectory
 from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import package_copy
+from jobrunner.protocol.secret_masking import is_credential
 from jobrunner.support.system import portability
 
 # Each record lists its files, so their number must be limited.
 FILES_MAX = 1_000
 
-# With the name of a variable, this takes the place of a path.
-VARIABLE_PREFIX = "environment variable "
-
-# So does this, with a description of something that the task may have read unobserved. Only `depends_on` can tell.
+# In place of a path, this describes something that the task may have read unobserved. Only `depends_on` can tell.
 UNKNOWN_PREFIX = "unknown: "
 
 _HASHED_BYTES_MAX = 1 << 16
 _SPECIAL = "special"  # The version of a device, a pipe or a socket.
+_CREDENTIAL = "credential"  # The version of every credential.
 
 # Reasons that prevent reuse. Each completes the sentence "the tasks run because ...".
 _TOO_MANY_FILES = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
@@ -197,7 +197,7 @@ class ReadObserver:
         """Observe an import or a task, and add what it has read to `reads`.
 
         directory:   The worker's directory. It holds shipped files and scratch space, which are ignored.
-        named:       Files and directories that are treated as read if they exist.
+        named:       Files and directories that are treated as read, even if they are missing.
         input:       Returns the real paths of the task's input, which is compared elsewhere.
         opens_input: Whether each input record is a file that user code opens. Later tasks are assumed not to use it.
         """
@@ -216,7 +216,7 @@ class ReadObserver:
         for path in map(package_copy.path_of, named):
             if path == COMMAND_LINE:
                 self._task_reads.add((path, self.version_of(path)))
-            elif os.path.isfile(path):
+            elif os.path.isfile(path) or not os.path.lexists(path):
                 self._note_read(path)
             elif os.path.isdir(path) and not self._is_exempt(os.path.realpath(path) + os.sep):
                 directories.append(NamedDirectory(path, file_version))
@@ -241,14 +241,19 @@ class ReadObserver:
             return ReadSet(reuse_blocker=reuse_blocker)
         return ReadSet(tuple(sorted(files)))
 
-    def version_of(self, path: str) -> str:
+    def version_of(self, path: str, *, hides_credential: bool = True) -> str:
         """Return the current version of an entry of a ReadSet: a file, a variable or the command line."""
         if path == COMMAND_LINE:
             return _hash(ascii(sys.argv[1:]).encode())
         if not path.startswith(VARIABLE_PREFIX):
             return file_version(path)
-        value = self._variables.get(path.removeprefix(VARIABLE_PREFIX))
-        return _hash(ascii((path, value)).encode())
+        name = path.removeprefix(VARIABLE_PREFIX)
+        value = self._variables.get(name)
+        return _CREDENTIAL if hides_credential and is_credential(name, value) else _hash(ascii((path, value)).encode())
+
+    def has_version(self, path: str, version: str) -> bool:
+        """Return whether an entry of a ReadSet is unchanged. Release 0.2.0 recorded the digests of credentials."""
+        return self.version_of(path, hides_credential=version == _CREDENTIAL) == version
 
     def arguments(self) -> dict[str, Any]:
         """Return the arguments of `observing` for a child that runs a function of this task, in a picklable form."""

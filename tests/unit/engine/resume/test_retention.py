@@ -71,6 +71,15 @@ def test_expensive_work_survives_a_full_disk_and_is_named(tmp_path: Path) -> Non
     )
 
 
+def test_full_disk_costs_the_cheap_stages_of_a_job_with_expensive_ones(tmp_path: Path) -> None:
+    paid = lineage(tmp_path, 1, LARGE_BYTES + 1)
+    with open(paid / "run.2.0", "wb") as cheap:
+        cheap.truncate(LARGE_BYTES)
+    retention.mark_expensive(str(paid), "j-1", ["run.1.0"])
+    retention.prune(str(tmp_path), ResumeSection(), is_full=True)
+    assert (sizes(paid), (paid / "run.2.0").exists()) == ([LARGE_BYTES + 1], False)
+
+
 def test_size_limit_deletes_cheap_work_before_older_expensive_work(tmp_path: Path) -> None:
     paid, cheap = lineage(tmp_path, 1, 1_000), lineage(tmp_path, 2, 1_000)
     (paid / f"j-1{retention.EXPENSIVE}").touch()
