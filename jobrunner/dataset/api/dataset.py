@@ -836,7 +836,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
         Args:
             seed: With the same seed, the same input gives the same order, whatever the number of tasks. By default,
-                each action draws a seed when it submits its job, so retried tasks produce the same order.
+                each action has another order, which retried tasks and `resume` keep.
 
         Returns:
             A dataset with the same records and schema.

@@ -40,7 +40,7 @@ def apply(
         type: The pyarrow type of the results, or its alias. It is required. A result that does not fit fails the job.
         batch_format: With "polars" or "pandas", `fn` gets a series for each column, and returns one of the same length.
             With "arrow" or "numpy", those are arrays. A call has any part of the rows, so `fn` must not combine rows.
-        expensive: As in `Dataset.map`. What is stored is the result of the step that has this expression.
+        expensive: As in `Dataset.map`. Inside `when`, `coalesce` or `fill_null`, their result is what is stored.
         **unsupported: Refused. For `on_error`, `retries`, resources and the like, pass the function to `Dataset.map`.
 
     Examples:

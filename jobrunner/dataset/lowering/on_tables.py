@@ -346,7 +346,8 @@ class TablePlanner:
         table = self.in_order(table)
         name = self.new_hidden_name()
         self._random_keys.add(name)
-        seed = node.draw_seed()
+        # The top bit makes it differ from the seed of any `sample`.
+        seed = None if node.seed is None else node.seed | 1 << 63
 
         def adding_keys(branch: Branch, edge: int, position: int) -> Operator:
             return AddRandomKey(edge, position, seed, name)

@@ -12,6 +12,7 @@ from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.dataset.plan.graph import Node
 from jobrunner.dataset.plan.nodes import ReadNode, reads_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
+from jobrunner.dataset.rules.stored_results import before_stores
 
 _Span = tuple[float, float]  # The start and the end of some bytes of a file.
 
@@ -24,10 +25,19 @@ def find_rescans(plan: ResolvedPlan, *, before_limits: Container[Node]) -> set[R
     for read in reads_of(plan.root):
         by_source[id(read.call)].append(read)
 
+    # Being a rescan is part of a stage's fingerprint, which a later use of its source must not change.
+    positions = {node: position for position, node in enumerate(before_stores(plan.root))}
     rescans = set[ReadNode]()
     for reads in by_source.values():
         if len(reads) > 1:
-            reads.sort(key=lambda read: (read.is_for_checks, read in before_limits, len(read.hints)))
+            reads.sort(
+                key=lambda read: (
+                    read.is_for_checks,
+                    positions.get(read, math.inf),
+                    read in before_limits,
+                    len(read.hints),
+                )
+            )
             rescans.update(_overlapping(plan, reads))
     return rescans
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
@@ -216,10 +215,6 @@ class RandomOrderNode(RowChoiceNode, frozen=True, eq=False):
 
     uses = (InputUse(InputRole.RANDOMIZED, OrderUse.OBSERVED, reads=(), shuffles=True),)
     row_count = SAME_ROWS
-
-    def draw_seed(self) -> int:
-        """Return the seed for one submission. The top bit is set so that it differs from the seed of any `sample`."""
-        return (int.from_bytes(os.urandom(8)) if self.seed is None else self.seed) | 1 << 63
 
 
 class RepartitionNode(RowChoiceNode, frozen=True, eq=False):

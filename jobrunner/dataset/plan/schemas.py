@@ -59,6 +59,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     root: Node
     row_schemas: dict[Node, RowSchema]
     scans: dict[Node, Scan]  # Only for the sources whose schema is closed.
+    settings: Settings | Mapping[str, object] | None = None  # Those with which the sources were opened.
     needs_result: bool = True  # False for a count, which uses no column of the root.
     needs_fields: bool = False  # Whether the field names of the root are stored, as for `materialize`.
     keeps_sources: bool = False  # Whether each source needs a stage of its own, as for a trial's `limit`.
@@ -152,7 +153,7 @@ def resolve(
 
     A source that cannot be read raises UnreadableSourceError, or has no schema if that error is `tolerated`.
     """
-    plan = ResolvedPlan(root, row_schemas={}, scans={})
+    plan = ResolvedPlan(root, row_schemas={}, scans={}, settings=settings)
     ordered = ordered_nodes(root, is_ordered=needs_result)  # The nodes whose row order affects the result.
 
     def input_column(edge: PlanEdge, name: str) -> str | None:
@@ -180,7 +181,7 @@ def resolve(
         if not _has_unopened_files(plan):
             raise
     # A column may exist only in files that the hints ruled out, and whose footers were therefore not read.
-    plan = ResolvedPlan(root, row_schemas={}, scans={})
+    plan = ResolvedPlan(root, row_schemas={}, scans={}, settings=settings)
     _add_schemas(plan, settings, tolerated, listings, hints={})
     return plan
 

@@ -4,6 +4,8 @@ import logging
 from collections import Counter
 from contextlib import nullcontext
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
@@ -59,6 +61,89 @@ def test_change_after_the_function_repeats_no_call(project, corrected, rows):
     resumed = project.run(resume=True)
     assert resumed.error is None
     assert len(resumed.records) == rows
+    assert list(calls(project).values()) == [1] * LINES
+
+
+SOURCES = {
+    "text": "jr.read_text('in')",
+    "csv": "jr.read_csv('lines.csv')",
+    "filtered json": "jr.read_json('lines.jsonl').filter(jr.col('line') != '')",
+    "parquet": "jr.read_parquet('lines.parquet')",
+    "items": "jr.from_items([{'line': f'a {n}'} for n in range(12)])",
+}
+
+
+def write_flow(project, source, *, answers, job):
+    """Write a program that defines `source` and `answers`, and files with the column `line`."""
+    lines = [f"a {number}" for number in range(LINES)]
+    if not (project.home / "lines.parquet").exists():
+        project.write("lines.csv", "\n".join(["line", *lines]))
+        project.write("lines.jsonl", "\n".join(f'{{"line": "{line}"}}' for line in lines))
+        pq.write_table(pa.table({"line": lines}), project.home / "lines.parquet")
+    definitions = f"source = {SOURCES[source]}\n    answers = {answers}"
+    flow = FLOW.format(job=f"{job}.to_job('jsonl')")
+    project.write("flow.py", flow.replace('answers = jr.read_text("in").map(ask, expensive=True)', definitions))
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("join", ["answers.join(rows, on='line')", "rows.join(answers, on='line')"])
+def test_second_use_of_the_source_repeats_no_call(project, source, join):
+    line = "row" if source == "text" else "row['line']"
+    answers = f"source.map(lambda row: ask({line}) | {{'line': {line}}}, expensive=True)"
+    write_flow(project, source, answers=answers, job="answers.map(broken)")
+    assert "a mistake" in str(project.run().error)
+
+    rows = "source.map(lambda line: {'line': line})" if source == "text" else "source"
+    write_flow(project, source, answers=answers, job=join.replace("rows", rows))
+    assert len(project.run(resume=True).records) == LINES
+    assert list(calls(project).values()) == [1] * LINES
+
+
+@pytest.mark.parametrize("source", ["csv", "items"])
+@pytest.mark.parametrize(
+    ("corrected", "fields", "total"),
+    [
+        ("source.with_columns(n=answers.cast('float64'), again=answers)", {"line", "n", "again"}, 66),
+        ("source.select(n=jr.coalesce(answers, 0) * 2)", {"n"}, 132),
+    ],
+)
+def test_change_beside_an_apply_repeats_no_call(project, source, corrected, fields, total):
+    answers = "jr.apply(lambda line: ask(line)['n'], 'line', type='int64', expensive=True)"
+    write_flow(project, source, answers=answers, job="source.with_columns(n=1 // (answers - 11))")
+    assert project.run().error is not None
+
+    write_flow(project, source, answers=answers, job=corrected)
+    records = project.run(resume=True).records
+    assert (set(records[0]), sum(row["n"] for row in records)) == (fields, total)
+    assert list(calls(project).values()) == [1] * LINES
+
+
+@pytest.mark.parametrize("schema", [None, {"n": "int64"}])
+def test_expensive_apply_is_called_once_and_only_for_the_rows_that_reach_it(tmp_path, schema):
+    def halve(number):
+        with open(tmp_path / "calls", "a") as log:
+            print(number, file=log)
+        return number // 2
+
+    def halved(operand):
+        return jr.apply(halve, operand, type="int64", expensive=True)
+
+    rows = jr.from_items([{"n": 8}, {"n": 9}, {"n": None}], schema=schema)
+    half = halved("n")
+    quarter = halved(jr.when(jr.col("n") == 8).then(half).otherwise(0))
+    result = rows.select(half=jr.when(jr.col("n") > 0).then(half), quarter=quarter).filter(halved("quarter") == 1)
+    assert result.collect(inline=True) == [{"half": 4, "quarter": 2}]
+    assert sorted(map(int, (tmp_path / "calls").read_text().split())) == [0, 0, 0, 0, 2, 4, 8, 9]
+
+
+@pytest.mark.parametrize("source", ["csv", "items"])
+def test_resumed_run_keeps_the_order_of_a_shuffle(project, source):
+    answers = "source.shuffle().map(lambda row: ask(row['line']), expensive=True)"
+    write_flow(project, source, answers=answers, job="answers.map(broken)")
+    assert "a mistake" in str(project.run().error)
+
+    write_flow(project, source, answers=answers, job="answers")
+    assert sorted(row["n"] for row in project.run(resume=True).records) == list(range(LINES))
     assert list(calls(project).values()) == [1] * LINES
 
 

@@ -4,6 +4,7 @@ An *edge* is the input from one other stage. A *branch* is one of the stages who
 An operator's `takes` and `gives` name the form of its input and output items. "partitioned" items are `Part`s.
 """
 
+import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, count, pairwise
 from typing import Any
@@ -341,7 +342,7 @@ def _random_words(seed: int, numbers: Integers) -> Words:
 class AddRandomKey(RowNumbers, frozen=True):
     """Add a column of unique pseudorandom keys, which depend only on the seed and the row's index."""
 
-    seed: int
+    seed: int | None
     name: str
 
     takes = "batches"
@@ -349,10 +350,17 @@ class AddRandomKey(RowNumbers, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         number = self.first_row_index()
+        seed = self._seed_of_run() if self.seed is None else self.seed
         for batch in items:
-            keys = _random_words(self.seed, np.arange(number, number + len(batch)))
+            keys = _random_words(seed, np.arange(number, number + len(batch)))
             yield with_columns(batch, {self.name: number_column(keys.view(np.int64))})
             number += len(batch)
+
+    def _seed_of_run(self) -> int:
+        """Return a seed that is new for each action, but that a resumed run shares, so that it can reuse tasks."""
+        plan = task().plan
+        run = plan.job if plan.resume is None else plan.resume.lineage
+        return int.from_bytes(hashlib.sha256(f"{run} {self.name}".encode()).digest()[:8])
 
 
 class SampleRecords(RowNumbers, frozen=True):
