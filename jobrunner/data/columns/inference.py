@@ -245,6 +245,9 @@ def _array_type(values: Sequence[Any]) -> ColumnType | None:
     axes = axes_of_alike(values)
     if len(axes) != 1 or values[0].dtype.name not in _VECTOR_ITEMS:
         return None
+    if values[0].dtype == bool and not any(value.size for value in values):
+        # Booleans merge with no other type, but an empty list fits every list.
+        return None
     return nested_list_type(_VECTOR_ITEMS[values[0].dtype.name], axes.pop())
 
 

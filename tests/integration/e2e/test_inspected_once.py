@@ -112,11 +112,11 @@ def test_each_run_takes_one_snapshot(where: dict[str, Any], tmp_path: Path, monk
     snapshots = []
     take_snapshot = Walk.__init__
 
-    def take_and_count(snapshot: Walk, *arguments: Any) -> None:
+    def take_and_count(snapshot: Walk, *arguments: Any, **options: Any) -> None:
         # Its subclasses answer other questions, and skip large values.
         if type(snapshot) is Walk:
             snapshots.append(snapshot)
-        take_snapshot(snapshot, *arguments)
+        take_snapshot(snapshot, *arguments, **options)
 
     monkeypatch.setattr(Walk, "__init__", take_and_count)
     classified = jr.from_items(NUMBERS).map(classify)

@@ -67,8 +67,11 @@ def submitted(masters: FakeMasters) -> SubmitJob:
     return found
 
 
-def test_submit_uploads_blobs_before_job(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
+def test_submit_uploads_blobs_before_job(
+    client: Client, masters: FakeMasters, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Masters reject a job whose blobs they lack, and each chunk must fit in a frame."""
+    monkeypatch.setattr("sys.argv", ["program.py"])  # Arguments would be a further blob.
     handle = client.submit(WORDCOUNT, input=text, output=tmp_path / "out", params={"n": 3})
     job = submitted(masters)
     plan = decode_plan(masters.blobs[job.plan])
