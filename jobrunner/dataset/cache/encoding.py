@@ -89,7 +89,7 @@ def _extension(tag: _Tag, content: object) -> Ext:
 
 
 def _packable(value: Any, role: _Role) -> object:
-    """Convert a value to the types of MessagePack. Classes must match exactly, since a subclass may behave otherwise."""
+    """Convert a value to the types of MessagePack. Classes must match exactly, since a subclass may differ."""
     kind = type(value)
     if kind is str:
         return value if value.isascii() else _packable_text(value)
@@ -166,7 +166,7 @@ def _packable_argument(value: Any) -> object:
         return _packable(dict(value), _Role.ARGUMENT)
     if type(value) is File:
         with value.open() as stream:
-            content = hashlib.file_digest(stream, "sha256").digest()  # type: ignore[arg-type]
+            content = hashlib.file_digest(stream, "sha256").digest()  # type: ignore[call-overload]
         # The path counts too, because the function may return it.
         return _extension(_Tag.FILE, [_packable_text(value.path), content])
     raise NonRetryableError(

@@ -123,7 +123,7 @@ class Store:
 
     @contextmanager
     def _open(self, file: AnswerFile) -> Iterator[BinaryIO]:
-        """Open a file, and sort the errors of reading it. To skip an unreadable file would pay for its answers again."""
+        """Open a file, and sort the errors of reading it. Skipping a bad file would pay for its answers again."""
         source = InputFile(f"{self._directory.url}/{file.name}", file.bytes, -1)
         with self._storage_errors(f"read {file.name} in"):
             try:
