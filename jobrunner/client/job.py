@@ -232,6 +232,7 @@ class Job(JobDefinition):
             or more calls than `max_error_rate` allows (by default, the setting `input.bad_records_max`).
         retries: How many times a call of `map` that raises is repeated.
         retry_delay: Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
+            A longer `Retry-After` in the exception's response is obeyed, up to 300 s.
         timeout: Time limit in seconds for each call of `map`, which then runs in a child process. A call that times
             out, or that crashes its process twice, is treated as if it had raised. Inline runs ignore it.
         reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a

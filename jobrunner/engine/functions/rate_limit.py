@@ -36,6 +36,9 @@ RETRY_DELAY_S = 1.0
 # Each further pause is twice as long, up to this.
 RETRY_DELAY_MAX_S = 60.0
 
+# A service's Retry-After can lengthen a pause up to this.
+RETRY_AFTER_MAX_S = 300.0
+
 
 class CallLimits(msgspec.Struct, frozen=True):
     """Limits on the calls of a map function. Functions with the same `group` share one rate limit."""

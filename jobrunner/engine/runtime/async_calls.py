@@ -238,6 +238,8 @@ class AsyncCalls:
     async def _call_once(self, call: RecordCall, argument: object) -> None:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
+        elif self._guard is not None:
+            await self._wait_for_service()
         if self._is_blocking:
             call.items.extend(await in_thread(self._call_and_collect, argument))
         else:
@@ -259,12 +261,18 @@ class AsyncCalls:
                 await self._call_once(call, argument)
                 return
             except Exception as error:
+                for pause_s in guard.pauses_after(call, error, tries):
+                    await asyncio.sleep(pause_s)
                 if not call.is_retried(error, tries):
                     raise
             call.items.clear()
             call.named_rows.clear()
             argument = guard.original(call.record)
-            for pause_s in guard.pauses(tries):
+
+    async def _wait_for_service(self) -> None:
+        """Wait while another call's Retry-After lasts."""
+        if self._guard is not None:
+            for pause_s in self._guard.holds():
                 await asyncio.sleep(pause_s)
 
     def _notify(self) -> None:
@@ -299,6 +307,8 @@ class AsyncCalls:
 
     async def _take_permit(self, limiter: RateLimiter) -> None:
         async with self._permit_lock:
+            # Waiting with a permit in hand would let all queued calls start together afterwards.
+            await self._wait_for_service()
             while (delay_s := limiter.take()) != 0:
                 if delay_s is None:
                     # The reserved permits are used up or have expired.
@@ -306,6 +316,7 @@ class AsyncCalls:
                 else:
                     await asyncio.sleep(min(delay_s, PROGRESS_S))
                 self._task.progress()
+                await self._wait_for_service()
 
     # --- in the thread of a blocking call ---
 

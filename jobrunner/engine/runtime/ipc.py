@@ -213,7 +213,7 @@ class InputArriving(IpcMessage, frozen=True):
 
 
 class AttemptDelayed(IpcMessage, frozen=True):
-    """The attempt is waiting for a store or a thread. The message is repeated if it still does after `seconds`."""
+    """The attempt waits for a store, a service or a thread. It repeats the message if it still does after `seconds`."""
 
     token: Token
     reason: str

@@ -57,6 +57,7 @@ from jobrunner.engine.runtime.user_code import (
     IsolatedError,
     describe_failure,
     original_error,
+    retry_after_s,
     summary_with_causes,
 )
 from jobrunner.engine.shipping.loading.open_files import flush_each, flush_job_buffers, open_files
@@ -123,6 +124,7 @@ class _ChildResponse(msgspec.Struct):
     items: list[bytes] | None = None  # The items of a lazy result. `value` is then the generator's return value.
     failure: FailureReport | None = None
     is_record_error: bool = False  # The record may have caused the failure, so `on_error` and `retries` apply.
+    retry_after_s: float = 0.0
     counters: dict[str, int] = {}
     named_rows: list[bytes] = []
     dependencies: _Dependencies | None = None  # None if they have not changed.
@@ -497,7 +499,9 @@ class _FunctionProxy:
             self._task.parameters.note_reads(response.dependencies.params_read)
             random_numbers.note_used_generators(response.dependencies.used_generators)
         if response.failure is not None:
-            raise IsolatedError(response.failure, is_record_error=response.is_record_error)
+            raise IsolatedError(
+                response.failure, is_record_error=response.is_record_error, retry_after_s=response.retry_after_s
+            )
         if response.items is not None:
             return _replay_generator(map(_load, response.items), _load(response.value))
         return _load(response.value)
@@ -559,7 +563,9 @@ class _FunctionServer:
                 failure = describe_failure(error)
                 # The message may become the reason of a kept record, which has no traceback.
                 failure = msgspec.structs.replace(failure, message=summary_with_causes(original_error(error)))
-                response = _ChildResponse(failure=failure, is_record_error=may_be_caused_by_record(error))
+                response = _ChildResponse(
+                    failure=failure, is_record_error=may_be_caused_by_record(error), retry_after_s=retry_after_s(error)
+                )
             flush_stdio()
             self._add_effects(response)
             self._send(response)

@@ -29,7 +29,7 @@ from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.dict_rows import RowConversionError, rows_of
 from jobrunner.engine.functions.calls import Application, ResultGroups
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
-from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
+from jobrunner.engine.functions.rate_limit import RETRY_AFTER_MAX_S, RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction
 from jobrunner.engine.runtime.cursor import CursorMark, RecordCursor, TracedBatch
@@ -38,6 +38,7 @@ from jobrunner.engine.runtime.user_code import (
     has_broken_cuda,
     is_debugger_quit,
     original_error,
+    retry_after_s,
     summary,
     summary_with_causes,
 )
@@ -58,6 +59,13 @@ _JITTER = 0.25
 _jitter = random.SystemRandom()
 
 Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
+
+_wait_listeners: list[Callable[[str, float], None]] = []
+
+
+def report_waits_to(listener: Callable[[str, float], None]) -> None:
+    """Set the callback that receives the reason and the seconds of each wait that a service has asked for."""
+    _wait_listeners[:] = [listener]
 
 
 class RecordCall(msgspec.Struct, eq=False):
@@ -113,6 +121,7 @@ class ErrorGuard:
         self.wait_for_calls: Callable[[], None] = lambda: None
 
         self._backoff = Backoff(first_s=limits.retry_delay_s, max_s=RETRY_DELAY_MAX_S)
+        self._held_until = 0.0  # No call starts before this time, which a service has named.
         self._dropped = dropped
         self._task = task()
         self._bad_records: BadRecords = self._task.bad_records
@@ -139,6 +148,29 @@ class ErrorGuard:
             yield min(left_s, PROGRESS_S)
             left_s -= PROGRESS_S
             self._task.progress()
+
+    def holds(self) -> Iterator[float]:
+        """Like `pauses`, for what is left of the time in which the service wants no call."""
+        while (left_s := self._held_until - time.monotonic()) > 0:
+            yield min(left_s, PROGRESS_S)
+            self._task.progress()
+
+    def pauses_after(self, call: RecordCall, error: BaseException, tries: int) -> Iterator[float]:
+        """Yield the sleeps that follow a failed try. If the error has a Retry-After, other calls must wait too."""
+        is_retried = call.is_retried(error, tries)
+        # A call that is set aside waits too. Otherwise the next record or task would be refused at once.
+        is_set_aside = self.policy.on_error != "fail" and may_be_caused_by_record(error)
+        if self.policy.retries and (is_retried or is_set_aside):
+            self._hold(min(retry_after_s(error), RETRY_AFTER_MAX_S))
+            if is_retried:
+                yield from self.pauses(tries)
+            yield from self.holds()
+
+    def _hold(self, seconds: float) -> None:
+        if seconds:
+            self._held_until = max(self._held_until, time.monotonic() + seconds)
+            for listener in _wait_listeners:
+                listener(f"the service of {self.policy.name}, which has sent Retry-After: {seconds:.0f}", seconds)
 
     def run(
         self,
@@ -355,9 +387,11 @@ class ErrorGuard:
         try:
             results, error = self._call_once(results_of, argument)
             tries = 1
-            while error is not None and call.is_retried(error, tries):
-                for pause_s in self.pauses(tries):
+            while error is not None:
+                for pause_s in self.pauses_after(call, error, tries):
                     time.sleep(pause_s)
+                if not call.is_retried(error, tries):
+                    break
                 call.named_rows.clear()
                 results, error = self._call_once(results_of, self.original(call.record))
                 tries += 1

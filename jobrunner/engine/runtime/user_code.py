@@ -7,10 +7,10 @@ import os
 import sysconfig
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import pairwise
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,6 +18,7 @@ import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.read_context import BadRecord
 from jobrunner.data.storage.filesystem import InputChanged
+from jobrunner.data.storage.retries import parse_retry_after
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.runtime.cursor import TracedBatch, shown_record_of
@@ -81,8 +82,9 @@ class FailureReport(msgspec.Struct, frozen=True):
 class IsolatedError(Exception):
     """The failure of a function that runs in a child process. `is_record_error` means that `on_error` may apply."""
 
-    def __init__(self, report: FailureReport, *, is_record_error: bool = False) -> None:
+    def __init__(self, report: FailureReport, *, is_record_error: bool = False, retry_after_s: float = 0.0) -> None:
         super().__init__(report.message)
+        self.retry_after_s = retry_after_s
         self.report = report
         self.is_record_error = is_record_error
 
@@ -194,14 +196,32 @@ def summary(error: BaseException) -> str:
 
 def summary_with_causes(error: BaseException) -> str:
     """Like `summary`, but also name the first exception of a group and the root of a chain, as a traceback would."""
-    chain = [error]
-    while len(chain) < _CAUSES_MAX and (inner := _inner_error(chain[-1])) is not None:
-        chain.append(inner)
-
+    chain = _with_inner_errors(error)
     members = [inner for outer, inner in pairwise(chain) if isinstance(outer, BaseExceptionGroup)]
     root = chain[-1:] if len(chain) > 1 else []
     causes = [cause for cause in (*members, *root) if not isinstance(cause, BaseExceptionGroup)]
     return "; caused by ".join(dict.fromkeys(map(summary, [error, *causes])))
+
+
+def retry_after_s(error: BaseException) -> float:
+    """Return the seconds in the header Retry-After of the response that an error or its cause carries, or else 0."""
+    if isinstance(error, IsolatedError):
+        return error.retry_after_s
+    for inner in _with_inner_errors(error):
+        # These attributes may be anything, and user code may compute them.
+        with suppress(Exception):
+            # requests, httpx and the OpenAI client attach the response. urllib and aiohttp copy its headers.
+            response: Any = getattr(inner, "response", inner)
+            if seconds := parse_retry_after(response.headers.get("Retry-After")):
+                return seconds
+    return 0.0
+
+
+def _with_inner_errors(error: BaseException) -> list[BaseException]:
+    chain = [error]
+    while len(chain) < _CAUSES_MAX and (inner := _inner_error(chain[-1])) is not None:
+        chain.append(inner)
+    return chain
 
 
 def _inner_error(error: BaseException) -> BaseException | None:

@@ -34,6 +34,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.interrupts import failing_if_interrupted, interrupt
 from jobrunner.engine.runtime.job_code import JobCode, StageCode, load_code, load_plan, load_whole_plan
 from jobrunner.engine.runtime.preloading import preload
+from jobrunner.engine.runtime.record_errors import report_waits_to
 from jobrunner.engine.runtime.slow_functions import slow_function
 from jobrunner.engine.runtime.temporary_files import keep_pool_sockets_in
 from jobrunner.engine.runtime.user_code import IsolatedError, describe_failure, original_error
@@ -120,7 +121,8 @@ class SlotProcess:
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
         while data := self._attempts.recv(ipc.ATTEMPT_BYTES_MAX):
             run = decode(data)
-            report_delays_to(partial(self._report_store_delay, run.start.token))
+            report_delays_to(partial(self._report_delay, run.start.token, STORE_DELAY))
+            report_waits_to(partial(self._report_delay, run.start.token, ""))
             if run.start.is_preload:
                 if self._preload(run):
                     continue
@@ -162,8 +164,8 @@ class SlotProcess:
         self._agent.send(ipc.PreloadFinished(self._needs_closing))
         return True
 
-    def _report_store_delay(self, token: Token, reason: str, seconds: float) -> None:
-        self._agent.send(ipc.AttemptDelayed(token, STORE_DELAY + reason[:TEXT_CHARS_MAX], seconds))
+    def _report_delay(self, token: Token, prefix: str, reason: str, seconds: float) -> None:
+        self._agent.send(ipc.AttemptDelayed(token, prefix + reason[:TEXT_CHARS_MAX], seconds))
 
     def _reserve_calls(self, limits: CallLimits, count: int) -> Reservation:
         """Ask the leader, through the agent, to permit calls of a rate-limited function.
