@@ -4,10 +4,21 @@ from collections.abc import Mapping
 from enum import StrEnum
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.protocol.values import Value
 from jobrunner.support.ids import JobId
-from jobrunner.support.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, RESCANNED, UNREADABLE, UPDATED
+from jobrunner.support.spec.file_counts import (
+    BAD_RECORDS,
+    CACHE_CALLS,
+    CACHE_HITS,
+    DELETED,
+    INSERTED,
+    MERGED,
+    RESCANNED,
+    UNREADABLE,
+    UPDATED,
+)
 from jobrunner.support.spec.job_key import JobKey, text_of
 
 
@@ -36,6 +47,10 @@ class RunReport(Value, frozen=True, kw_only=True):
         rows_updated: The rows that a merge updated.
         rows_deleted: The rows that a merge deleted.
         rows_rejected: The bad records that were skipped or kept aside.
+        cache_hits: The rows for which a function with `cache=` was not called in this run, because the cache had the
+            answer or another row had the same arguments. A job's status has it only if the job has used a cache.
+        cache_calls: The rows for which such a function was called, however often it was retried. After a lost task,
+            the rows that it had paid for count as hits.
     """
 
     outcome: RunOutcome
@@ -48,15 +63,25 @@ class RunReport(Value, frozen=True, kw_only=True):
     rows_updated: int | None = 0
     rows_deleted: int | None = 0
     rows_rejected: int | None = 0
+    # Only `with_cache_counts` sets these, so they are never in the masters' log, which earlier releases must read.
+    cache_hits: int | msgspec.UnsetType = msgspec.UNSET
+    cache_calls: int | msgspec.UnsetType = msgspec.UNSET
 
     def to_json(self) -> str:
         """Return the report as a JSON object on one line."""
         return msgspec.json.encode(self).decode()
 
 
+def with_cache_counts(report: RunReport, counters: Mapping[str, int], *, always: bool = False) -> RunReport:
+    """Add the counts of a run that has used a cache, or `always`. Earlier clients refuse a report that has them."""
+    if not always and counters.keys().isdisjoint([CACHE_HITS, CACHE_CALLS]):
+        return report
+    return replace(report, cache_hits=counters.get(CACHE_HITS, 0), cache_calls=counters.get(CACHE_CALLS, 0))
+
+
 def as_repeat(report: RunReport) -> RunReport:
     """Return the report for a later run of the same job."""
-    return msgspec.structs.replace(report, outcome=RunOutcome.ALREADY_COMMITTED)
+    return replace(report, outcome=RunOutcome.ALREADY_COMMITTED)
 
 
 class Commit(Value, frozen=True):

@@ -108,6 +108,11 @@ def parse_job_id(text: str) -> JobId:
     raise ValueError(f"not a job id: {text!r} (expected j-... or a uuid)")
 
 
+def submitted_ms(job: JobId) -> int:
+    """Return the time that `new_job_id` was given."""
+    return job_number(job) >> 80
+
+
 def job_number(job: JobId) -> int:
     """Return the 128-bit value of a job id, which is also the job's UUID."""
     number = 0

@@ -99,3 +99,10 @@ def test_mistake_after_an_expensive_function_repeats_no_call(cluster: LocalClust
         answers.select("anser").write_json(tmp_path / "out", cluster=cluster.directory)
     answers.select("answer").write_csv(tmp_path / "out", cluster=cluster.directory, resume=True)
     assert (tmp_path / "calls").read_text() == "...."
+
+
+def test_cache_is_filled_once(cluster: LocalCluster, sales: Path, tmp_path: Path) -> None:
+    names = jr.read_csv(sales).select(name=jr.apply(str.title, "product", type="string", cache=tmp_path / "answers"))
+    options = {"cluster": cluster.directory, "mode": "overwrite", "mappers": 2}
+    assert [names.write_json(tmp_path / "out", **options).report.cache_calls for _ in range(2)] == [4, 0]
+    assert [row["name"] for row in jr.open_output(tmp_path / "out")] == ["Tea", "Pot", "Tea", "Cup", "Mug"]

@@ -192,6 +192,8 @@ def _report_text(report: RunReport) -> str:
     parts = [report.outcome.value]
     if rows := ", ".join(f"{count} {name}" for name, count in counts.items() if count):
         parts.append(f"rows: {rows}")
+    if report.cache_hits or report.cache_calls:
+        parts.append(f"cache: {report.cache_hits} hits, {report.cache_calls} calls")
     if report.table_version is not None:
         parts.append(f"table version {report.table_version}")
     return "; ".join(parts)

@@ -35,7 +35,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.operations import by_operation, names_for_reuse
 from jobrunner.protocol.rerun import rerun_of
-from jobrunner.protocol.run_report import RunReport, describe_no_op_run
+from jobrunner.protocol.run_report import RunReport, describe_no_op_run, with_cache_counts
 from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, trial_warning_of
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
@@ -118,7 +118,7 @@ class JobResult:
     def report(self) -> RunReport:
         """The rows that the job has read and written, the table's version, and whether this run has committed."""
         assert self.status.report is not None
-        return self.status.report
+        return with_cache_counts(self.status.report, self.status.counters, always=True)
 
     @property
     def counters(self) -> dict[str, int]:

@@ -33,6 +33,7 @@ from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators, draw_seeds
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob, ShippedCode, build_job, build_plan
 from jobrunner.engine.planner.plan import JobPlan
@@ -56,6 +57,9 @@ logger = logging.getLogger(__name__)
 
 # Only tables record what they have loaded, and the runner does not import their package.
 _WITH_NEW_FILES = "jobrunner.lakehouse.loads.incremental:with_new_files"
+
+# Likewise, only datasets have caches.
+_WITH_GUARDED_CACHES = "jobrunner.dataset.cache.guard:with_guarded_caches"
 
 _SMALL_INPUT_BYTES = 1 << 20
 
@@ -92,9 +96,11 @@ def prepare(
     require_extras([*(unwrapped(format) for _, format in request.sources()), *request.graph.outputs.values()])
     request = _with_final_stages(request, settings)
 
-    # 2. Check the output.
+    # 2. Check the output, and the caches of functions.
     target = target or check_output(request, settings)
     check_trial_output(request, target)
+    if any(traits_of(stage.function).with_cache for stage in request.graph.stages):
+        request = resolve_name(_WITH_GUARDED_CACHES)(request, target.url)
 
     # 3. Find the work of earlier runs, whose number of slots this one may keep.
     resumption = find_resumption(request, target.url, settings, stores)

@@ -4,7 +4,7 @@ import inspect
 import logging
 import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from operator import and_
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
@@ -25,6 +25,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.api import results
 from jobrunner.dataset.api.spellings import DATASET_FIXES, GROUP_FIXES, join_advice, missing_attribute_error
 from jobrunner.dataset.api.windows import WindowColumns
+from jobrunner.dataset.cache.options import CacheOptions, read_cache_options
 from jobrunner.dataset.expressions.arguments import (
     BatchFormat,
     check_batch_format,
@@ -33,6 +34,7 @@ from jobrunner.dataset.expressions.arguments import (
     parse_type,
 )
 from jobrunner.dataset.expressions.tree import (
+    CachedCall,
     Column,
     Expression,
     col,
@@ -40,6 +42,7 @@ from jobrunner.dataset.expressions.tree import (
     functions_in,
     is_method_of_expression,
     lit,
+    temporary_name,
 )
 from jobrunner.dataset.loads.deferred import DeferredPlan
 from jobrunner.dataset.plan import nodes
@@ -135,7 +138,14 @@ class StepKeywords(_ExpensiveKeyword, total=False):
 
 
 class MapKeywords(FilterKeywords, StepKeywords):
-    """The keyword arguments of `Dataset.map` and `Dataset.flat_map`, for their overloads."""
+    """The keyword arguments of `Dataset.flat_map`, for its overloads."""
+
+
+class CachedMapKeywords(MapKeywords, total=False):
+    """The keyword arguments of `Dataset.map`, for its overloads."""
+
+    cache: Url | None
+    keep_answers: str | bool
 
 
 @public_methods
@@ -202,19 +212,23 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     # A function and a class have separate overloads, because mypy cannot infer a lambda against a union.
     @overload
-    def map(self, fn: Callable[[T], Awaitable[U]], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[T], Awaitable[U]], **options: Unpack[CachedMapKeywords]) -> "Dataset[U]": ...
     @overload
-    def map(self, fn: Callable[[], Callable[[T], Awaitable[U]]], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
+    def map(
+        self, fn: Callable[[], Callable[[T], Awaitable[U]]], **options: Unpack[CachedMapKeywords]
+    ) -> "Dataset[U]": ...
     @overload
-    def map(self, fn: Callable[[T], U], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[T], U], **options: Unpack[CachedMapKeywords]) -> "Dataset[U]": ...
     @overload
-    def map(self, fn: Callable[[], Callable[[T], U]], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[], Callable[[T], U]], **options: Unpack[CachedMapKeywords]) -> "Dataset[U]": ...
     def map(
         self,
         fn: Callable[..., Any],
         *,
         schema: SchemaLike = None,
         expensive: bool = False,
+        cache: Url | None = None,
+        keep_answers: str | bool = False,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -237,6 +251,13 @@ class Dataset(NoPublicConstructor, Generic[T]):
                 the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
             expensive: The calls are slow or paid for, and independent of each other. They get small tasks, and their
                 results are stored, so that `resume` repeats none after a change to a later step.
+            cache: A directory, or a URL on S3, GCS or Azure, that keeps each result under the record that gave it. No
+                later run calls `fn` for that record again, and equal records are called once. It implies `expensive`.
+                Records and results must be plain values, tuples, dates, decimals, UUIDs or numeric arrays; a record
+                may be a `File`, and with `schema=` a result may be a dataclass or a model. Failures are not stored.
+                If the cache has the answers of other code, the run stops before any call, and names what has changed.
+            keep_answers: The fingerprint that this error names, to accept that one edit for all users of the cache.
+                True accepts any code, for this run.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
             rate_limit: Calls per second in the whole job, including retries.
             retries: How often a failed call is repeated.
@@ -263,6 +284,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             expensive,
             concurrency,
             rate_limit,
+            cache=read_cache_options(cache, keep_answers, fn, is_typed=schema is not None),
             schema=schema,
             resources=resources,
             policy=policy,
@@ -485,6 +507,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         schema: SchemaLike = None,
         retry_delay_s: float = RETRY_DELAY_S,
         policy: ErrorPolicy | None = None,
+        cache: CacheOptions | None = None,
         **options: Any,
     ) -> "Dataset[Any]":
         _check_function(method, fn)
@@ -497,10 +520,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
             rate=float(rate_limit or 0),
             in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
-            is_expensive=read_expensive(expensive),
+            is_expensive=read_expensive(expensive) or cache is not None,
         )
         call = call_site(method, short_name(fn), short_name(fn))
-        return new_dataset(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
+        node_class = nodes.MapNode if cache is None else partial(nodes.CachedNode, cache=cache)
+        return new_dataset(node_class(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
@@ -642,12 +666,37 @@ class Dataset(NoPublicConstructor, Generic[T]):
         return from_polars(expression, input_schema=cache(lambda: self.schema))
 
     def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
+        for name, expression in projection.computed.items():
+            if isinstance(expression, CachedCall):
+                node = self._cached_column(name, expression)
+                rest = replace(projection, computed={**projection.computed, name: Column(node.result)})
+                projected = new_dataset(node)._project(rest, method, arguments)
+                return projected.drop(node.result) if projection.keeps_others else projected
+
         call = _call_site_with_expressions(method, arguments, projection.computed.values())
         windows = WindowColumns(self._node, list(projection.computed.values()), call)
         computed = dict(zip(projection.computed, windows.expressions, strict=True))
 
-        projected = nodes.ProjectNode(call, (windows.node,), replace(projection, computed=computed))
-        return new_dataset(windows.dropped_from(projected) if projection.keeps_others else projected)
+        result = nodes.ProjectNode(call, (windows.node,), replace(projection, computed=computed))
+        return new_dataset(windows.dropped_from(result) if projection.keeps_others else result)
+
+    def _cached_column(self, name: str, call: CachedCall) -> nodes.CachedNode:
+        """Return the step that adds the answers for the column `name` to the rows, under a temporary name."""
+        arguments = {temporary_name(name, number): operand for number, operand in enumerate(call.operands, 1)}
+        # `map` validates the function and its options.
+        function: Any = call.function
+        node = self.with_columns(**arguments).map(function, **call.map_options)._node
+        assert isinstance(node, nodes.CachedNode), node
+
+        batch_format = call.options.get("batch_format")
+        return replace(
+            node,
+            call=replace(node.call, method="apply"),
+            cache=replace(node.cache, is_typed=True, batch_format=batch_format, batch_size=call.batch_size),
+            arguments=tuple(arguments),
+            result=temporary_name(name, 0),
+            result_type=call.options["type"],
+        )
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 

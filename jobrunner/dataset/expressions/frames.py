@@ -194,13 +194,34 @@ def column_in(result: object, data_type: pa.DataType) -> pa.Array:
 
     Raises NonRetryableError.
     """
-    pandas = sys.modules.get("pandas")
     try:
-        if pandas is not None and isinstance(result, pandas.Series):
-            result = table_of_frame(result.reset_index(drop=True).to_frame("result"), {"result": data_type})["result"]
-        return pa.concat_arrays([conform(in_plain_layout(_column("result", result, data_type)), data_type)])
+        return pa.concat_arrays([conform(_result_column(result, data_type), data_type)])
     except (ColumnTypeError, pa.ArrowException) as error:
         raise NonRetryableError(f"apply: the result does not fit type={data_type}: {error}") from None
+
+
+def values_in(result: object) -> Iterable[object]:
+    """Return the values of a column that the function of `apply` has returned, whatever their type.
+
+    Raises NonRetryableError.
+    """
+    if isinstance(result, list | tuple) or (isinstance(result, np.ndarray) and result.ndim and result.dtype == object):
+        return result
+    try:
+        column = _result_column(result, None)
+        # As Python's floats, the numbers of a vector would take more space, and much longer to convert.
+        is_matrix = pa.types.is_fixed_size_list(column.type) and not column.null_count
+        return _to_numpy(column, is_spare=False) if is_matrix and has_arrays(column.type) else python_values(column)
+    except (ColumnTypeError, pa.ArrowException, NoPythonValue) as error:
+        raise NonRetryableError(f"apply: the result is not a column of plain values: {error}") from None
+
+
+def _result_column(result: object, data_type: pa.DataType | None) -> pa.Array:
+    pandas = sys.modules.get("pandas")
+    if pandas is not None and isinstance(result, pandas.Series):
+        types = {} if data_type is None else {"result": data_type}
+        result = table_of_frame(result.reset_index(drop=True).to_frame("result"), types)["result"]
+    return in_plain_layout(_column("result", result, data_type))
 
 
 def check_row_order(result: object) -> None:

@@ -601,6 +601,13 @@ class FunctionCall(Call, frozen=True, eq=False):
         return _shown_call("apply", [self.function_name, *self.operands])
 
 
+class CachedCall(FunctionCall, frozen=True, eq=False):
+    """An `apply` with `cache=`. `select` and `with_columns` make a step of it, and no plan has it."""
+
+    map_options: dict[str, Any] = {}  # The arguments for `Dataset.map`.
+    batch_size: int = 1
+
+
 WindowKey = str | Expression | Sequence[str | Expression] | None
 
 

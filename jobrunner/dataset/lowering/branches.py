@@ -41,7 +41,7 @@ BRANCHES_MAX = (EDGES_MAX - 1) // 2
 _EVEN_BRANCHES_MAX = 250
 
 # A small input that may cause much work gets at most this many tasks, since each of them may read all of it.
-_USEFUL_TASKS_MAX = 64
+USEFUL_TASKS_MAX = 64
 
 _NAMED_CALLS_MAX = 4
 
@@ -121,7 +121,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return replace(self, calls=(*self.calls, call))
 
     def with_useful_tasks(self, tasks: int) -> "Branch":
-        return replace(self, useful_tasks=min(max(tasks, self.useful_tasks), _USEFUL_TASKS_MAX))
+        return replace(self, useful_tasks=min(max(tasks, self.useful_tasks), USEFUL_TASKS_MAX))
 
     def with_step(self, step: FieldStep) -> "Branch":
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
@@ -326,9 +326,9 @@ class Stages:
         from jobrunner.dataset.operators.spreading import SendKeptRecords
         from jobrunner.dataset.operators.tables.exchange import StoreBatches
 
-        (sender,) = _sending([branch], keeps_splits=branch.has_splits, keeps_places=True)
+        (sender,) = sending([branch], keeps_splits=branch.has_splits, keeps_places=True)
         parents = self.close_all([sender.then(SendKeptRecords())], StoreBatches())
-        return _receiving(Branch(parents=parents, knows_splits=branch.has_splits, receives_kept_records=True), [branch])
+        return receiving(Branch(parents=parents, knows_splits=branch.has_splits, receives_kept_records=True), [branch])
 
     def _stored_with_splits(self, branch: Branch) -> Branch:
         return replace(self._stored(branch, keeps_splits=True), knows_splits=True)
@@ -348,8 +348,8 @@ class Stages:
                 Branch(parents=parents).then(LoadBatches()), steps=branch.steps, tracks_fields=branch.tracks_fields
             )
 
-        senders = _sending([branch], keeps_splits=keeps_splits)
-        return _receiving(Branch(parents=self.close_all(senders, store)), [branch])
+        senders = sending([branch], keeps_splits=keeps_splits)
+        return receiving(Branch(parents=self.close_all(senders, store)), [branch])
 
     def with_broadcasts(self, branch: Branch, stages: Sequence[str]) -> tuple[Branch, tuple[int, ...]]:
         """Return a branch that receives these stages, and their positions among its broadcast edges.
@@ -381,9 +381,9 @@ class Stages:
         sends_places_on = any(getattr(operator, "keeps_places", False) for operator in following)
         keeps_places = spread.is_automatic or sends_places_on or any(operator.policies for operator in following)
 
-        senders = _sending(spread.senders, keeps_splits=True, keeps_places=keeps_places)
+        senders = sending(spread.senders, keeps_splits=True, keeps_places=keeps_places)
         if spread.is_automatic:
-            senders = [sender.with_useful_tasks(_USEFUL_TASKS_MAX) for sender in senders]
+            senders = [sender.with_useful_tasks(USEFUL_TASKS_MAX) for sender in senders]
 
         parents = self._in_even_ranges(self.limit_fan_in(senders), replace(spread.call, step="ranges"))
         return replace(branch, parents=parents, operators=(receiver(receive.gives, chain), *rest))
@@ -402,7 +402,7 @@ class Stages:
         from jobrunner.dataset.operators.tables.exchange import ByBranch, LoadBatches, StoreBatches
 
         if not all(branch.gives_batches for branch in branches):
-            return _receiving(self.gather(_sending(branches), tasks=tasks, is_even=is_even), branches)
+            return receiving(self.gather(sending(branches), tasks=tasks, is_even=is_even), branches)
 
         if tasks == 1:
             parents = self.close_all(branches, StoreBatches())
@@ -463,11 +463,13 @@ def _only_loads(branch: Branch) -> bool:
     return loads and branch.shuffle is None and not has_more
 
 
-def _sending(branches: Sequence[Branch], *, keeps_splits: bool = False, keeps_places: bool = False) -> list[Branch]:
-    """Turn the rows of each branch into batches for `_receiving`, followed by the field names that it has seen."""
+def sending(
+    branches: Sequence[Branch], *, keeps_splits: bool = False, keeps_places: bool = False, as_records: bool = False
+) -> list[Branch]:
+    """Turn the rows of each branch into batches for `receiving`, followed by the field names that it has seen."""
     from jobrunner.dataset.operators.spreading import Send, SendJson, SendRecords, SendRows, SendSummary
 
-    are_batches = all(branch.gives_batches for branch in branches)
+    are_batches = not as_records and all(branch.gives_batches for branch in branches)
     senders = []
     for branch in branches:
         send: type[Send] = SendJson if branch.gives_parsed_json else SendRecords
@@ -476,8 +478,8 @@ def _sending(branches: Sequence[Branch], *, keeps_splits: bool = False, keeps_pl
     return senders
 
 
-def _receiving(branch: Branch, senders: Sequence[Branch]) -> Branch:
-    """Make a new branch start with the rows and field names that `_sending` has made of the `senders`."""
+def receiving(branch: Branch, senders: Sequence[Branch]) -> Branch:
+    """Make a new branch start with the rows and field names that `sending` has made of the `senders`."""
     from jobrunner.dataset.operators.spreading import receiver
 
     return replace(
@@ -496,7 +498,7 @@ def spread_branch(spread: Spread, *, tasks: int = 0) -> Branch:
         calls=() if spread.is_automatic else (spread.call,),
         knows_splits=all(sender.has_splits for sender in spread.senders),
     )
-    return _receiving(branch, spread.senders)
+    return receiving(branch, spread.senders)
 
 
 def _chain_for_any_task(operators: Sequence[Operator]) -> tuple[Operator, ...]:

@@ -7,8 +7,8 @@ one. For example, `read_csv().filter().groupby().aggregate()` gives two stages:
     read, filter, partial aggregate ──shuffle──► final aggregate
 
 If a node's input has a schema, `on_tables.py` chooses operators on Arrow batches, and calls the branches a *table*.
-Otherwise `on_records.py` chooses operators on Python values. Joins, aggregates, sorts, windows and `map_groups` each
-have a module of their own, which handles both cases.
+Otherwise `on_records.py` chooses operators on Python values. Joins, aggregates, sorts, windows, `map_groups` and
+functions with a cache each have a module of their own, which handles both cases.
 """
 
 from __future__ import annotations
@@ -303,7 +303,7 @@ class Compiler:
         return JoinPlanner(self._table_planner)
 
     def _operation_planner(self, node: Node) -> OperationPlanner | None:
-        """Return the planner of a join, an aggregate, a sort or a window. Each is imported late, with its operators."""
+        """Return the planner of an operation that has a module. Each is imported late, with its operators."""
         match node:
             case nodes.JoinNode():
                 return self._join_planner
@@ -319,6 +319,10 @@ class Compiler:
                 from jobrunner.dataset.lowering.windows import WindowPlanner
 
                 return WindowPlanner(self._table_planner)
+            case nodes.CachedNode():
+                from jobrunner.dataset.lowering.cached_calls import CachePlanner
+
+                return CachePlanner(self._table_planner)
         return None
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
@@ -338,7 +342,8 @@ class Compiler:
             # `after_checks` compiles the root of a plan with checks.
             if node is self.plan.root and node is not output:
                 continue
-            if node.functions and not isinstance(node, nodes.StoreNode):
+            has_own_stage = isinstance(node, nodes.CachedNode) and node not in self._record_planner.stopped_by_limits
+            if node.functions and not isinstance(node, nodes.StoreNode) and not has_own_stage:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
             else:
                 self._compile(node)

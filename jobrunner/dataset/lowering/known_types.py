@@ -26,7 +26,7 @@ from jobrunner.dataset.operators.records.known_types import (
 )
 from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.plan.lineage import COPYING, Derivation, RowSchema
-from jobrunner.dataset.plan.nodes import MapNode, output_of, restored_fields
+from jobrunner.dataset.plan.nodes import CachedNode, MapNode, output_of, restored_fields
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 
 # The values of these types get them again without help.
@@ -56,8 +56,9 @@ class TypeKeeper:
         depth = max([self.mark_depth(edge.source), *map(len, floats)])
 
         # Batches keep their own types, until their rows move as Python values.
-        moves_rows = edge.use.shuffles and edge.lineage.others is not None
-        needs_rows = edge.use.shuffles or edge.use.role is InputRole.LIMITED or edge.node.row_count.may_multiply
+        shuffles = edge.use.shuffles or isinstance(edge.node, CachedNode)
+        moves_rows = shuffles and edge.lineage.others is not None
+        needs_rows = shuffles or edge.use.role is InputRole.LIMITED or edge.node.row_count.may_multiply
         moves_marks = depth > 0 and needs_rows
         if not branch.gives_batches:
             branch = branch.then(MarkFloats(floats)) if floats else branch

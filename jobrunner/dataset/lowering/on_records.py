@@ -43,6 +43,7 @@ from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.graph import CallSite, InputUse, JoinSpec, Key, Node, PlanEdge, edges_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.rules.stored_results import in_compile_order
+from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -193,13 +194,8 @@ class RecordPlanner:
                 )
 
         assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"
-        limits = node.limits
-        # Each step of the dataset has its own rate limit.
-        if limits.rate:
-            self._rate_limit_count += 1
-            limits = replace(limits, group=self._rate_limit_count)
-
-        policy = self._policy_of(node)
+        limits = self.limits_of(node)
+        policy = self.policy_of(node)
         if node.method == "map_batches":
             return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.declared)
         if node.method == "filter" and self.types.has_marks(node):
@@ -207,7 +203,14 @@ class RecordPlanner:
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
         return operator_classes[node.method](node.function, limits, policy)
 
-    def _policy_of(self, node: nodes.MapNode) -> ErrorPolicy | None:
+    def limits_of(self, node: nodes.MapNode) -> CallLimits:
+        """Call this once for each function, because each step of the dataset has its own rate limit."""
+        if not node.limits.rate:
+            return node.limits
+        self._rate_limit_count += 1
+        return replace(node.limits, group=self._rate_limit_count)
+
+    def policy_of(self, node: nodes.MapNode) -> ErrorPolicy | None:
         """Return a function's policy, even if it is the default: `resume` may add `on_error`, and then needs counts."""
         if isinstance(node, nodes.DecodeNode):
             return None
@@ -217,11 +220,11 @@ class RecordPlanner:
         """Return the policy of the function whose results a node gives, unchanged or through expressions."""
         while _passes_results_on(node):
             (node,) = node.inputs
-        return self._policy_of(node) if isinstance(node, nodes.MapNode) else None
+        return self.policy_of(node) if isinstance(node, nodes.MapNode) else None
 
     def store(self, node: nodes.StoreNode, branches: Branches) -> Branches:
         """End the stages of an expensive function, unless a limit must be able to stop its calls."""
-        if node in self._stopped_by_limits:
+        if node in self.stopped_by_limits:
             return branches
         call = CallSite("results", f"of {node.call.function or node.call.method}", node.call.place)
         policy = self.policy_of_results(node)
@@ -230,7 +233,7 @@ class RecordPlanner:
         ]
 
     @cached_property
-    def _stopped_by_limits(self) -> set[Node]:
+    def stopped_by_limits(self) -> set[Node]:
         return nodes_stopped_by_limits(self.plan)
 
     def _with_known_types(self, expressions: Sequence[Expression], source: Node) -> Sequence[Expression]:

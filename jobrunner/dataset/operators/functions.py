@@ -49,7 +49,7 @@ def records_of(result: object, method: str) -> Iterable[object]:
         return result
     if is_frame(result):
         return rows_in_frame(result, method)
-    _refuse_unawaited(result, method)
+    refuse_unawaited(result, method)
     is_single = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
     if is_single or not isinstance(result, Iterable) or hasattr(result, "columns"):
         raise NonRetryableError(
@@ -59,7 +59,7 @@ def records_of(result: object, method: str) -> Iterable[object]:
     return items_of(result)
 
 
-def _refuse_unawaited(result: object, method: str) -> None:
+def refuse_unawaited(result: object, method: str) -> None:
     """Raise NonRetryableError if a function has returned a coroutine or an async generator, which nothing awaits."""
     if isinstance(result, CoroutineType):
         result.close()
@@ -194,14 +194,14 @@ class Map(Apply, frozen=True):
             try:
                 result = call(record)
                 if type(result) in _ASYNC_RESULT_TYPES:
-                    _refuse_unawaited(result, self.method)
+                    refuse_unawaited(result, self.method)
                 yield result
             except Exception as error:
                 blame(error, record)
                 raise
 
     def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
-        _refuse_unawaited(result, self.method)
+        refuse_unawaited(result, self.method)
         return (result,)
 
 
@@ -226,7 +226,7 @@ class Filter(Apply, frozen=True):
 
     def is_true(self, result: object) -> bool:
         # A coroutine is truthy, and would keep every record.
-        _refuse_unawaited(result, self.method)
+        refuse_unawaited(result, self.method)
         return bool(result)
 
 
@@ -345,7 +345,7 @@ class MapBatches(Apply, frozen=True):
             return chain.from_iterable(map(self.items_in, result))
         if result is None:
             return ()
-        _refuse_unawaited(result, self.method)
+        refuse_unawaited(result, self.method)
         batches = batches_in(result, self.result_schema)
         return batches if self.result_schema is None else map(self._checked, batches)
 

@@ -32,9 +32,9 @@ from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.support.ids import RecordPosition
 
 _CONTEXT = f"{HIDDEN_PREFIX}context"
-_PLACE = f"{HIDDEN_PREFIX}place"
+PLACE_COLUMN = f"{HIDDEN_PREFIX}place"
 _KEPT = f"{HIDDEN_PREFIX}kept"
-_PICKLE = f"{HIDDEN_PREFIX}pickle"
+PICKLE_COLUMN = f"{HIDDEN_PREFIX}pickle"
 
 # The limits of a batch of records.
 _RECORDS_MAX = 1_024
@@ -60,9 +60,9 @@ def _encode_place(position: RecordPosition | None, bad: BadRecords) -> bytes:
     return msgspec.msgpack.encode((bad.source_of(position.url), url, position.offset, position.row))
 
 
-class _SentPositions(RecordReader):
-    def __init__(self, places: pa.Array) -> None:
-        self._places = places
+class SentPositions(RecordReader):
+    def __init__(self, sent: pa.RecordBatch) -> None:
+        self._places = sent.column(PLACE_COLUMN)
         self._task = task()
 
     def position(self, record: int) -> RecordPosition | None:
@@ -93,9 +93,9 @@ class Send(Operator, frozen=True):
     def batch_of_pickles(
         self, pickles: Sequence[bytes], places: Sequence[bytes], context: _Context | None
     ) -> pa.RecordBatch:
-        columns = {_PICKLE: binary_column(pickles, pa.large_binary())}
+        columns = {PICKLE_COLUMN: binary_column(pickles, pa.large_binary())}
         if self.keeps_places:
-            columns[_PLACE] = binary_column(places)
+            columns[PLACE_COLUMN] = binary_column(places)
         return _with_context(batch_of(columns, len(pickles)), context)
 
 
@@ -111,7 +111,7 @@ class SendRows(Send, frozen=True):
         for batch in filter(len, items):
             if self.keeps_places and (origin := mark_of_row(batch, 0).source):
                 places = [_encode_place(origin.position(row), bad) for row in range(len(batch))]
-                batch = with_columns(batch, {_PLACE: binary_column(places)})
+                batch = with_columns(batch, {PLACE_COLUMN: binary_column(places)})
             yield _with_context(batch, self.context())
 
 
@@ -132,6 +132,8 @@ class SendJson(Send, frozen=True):
 class SendRecords(Send, frozen=True):
     """Pickle records of any type."""
 
+    starts_small: bool = False  # A later limit may need only a few records.
+
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         pickler = RowPickler()
 
@@ -139,6 +141,7 @@ class SendRecords(Send, frozen=True):
             parts = (*record, *record.values()) if type(record) is dict else (record,)
             return pickler.dump_flat(record) if IMMUTABLE.issuperset(map(type, parts)) else pickler.dump(record)
 
+        records_max = 1 if self.starts_small else _RECORDS_MAX
         for context, records in groupby(items, lambda _: self.context()) if self.keeps_splits else [(None, items)]:
             places = list[bytes]()
             pickles = list[bytes]()
@@ -149,9 +152,10 @@ class SendRecords(Send, frozen=True):
                 pickles.append(data)
 
                 size += len(data)
-                if len(pickles) == _RECORDS_MAX or size >= _BYTES_MAX:
+                if len(pickles) == records_max or size >= _BYTES_MAX:
                     yield self.batch_of_pickles(pickles, places, context)
                     places, pickles, size = [], [], 0
+                    records_max = min(2 * records_max, _RECORDS_MAX)
 
             if pickles:
                 yield self.batch_of_pickles(pickles, places, context)
@@ -290,20 +294,25 @@ def _restored(runs: Iterator[_Run], form: str) -> Iterator[object]:
     batches = _with_origins(runs)
     if form == "batches":
         return batches
-    return tracked_records((batch, unpacked(batch.column(_PICKLE))) for batch in batches)
+    return tracked_records((batch, unpacked(batch.column(PICKLE_COLUMN))) for batch in batches)
 
 
 def _with_origins(runs: Iterator[_Run]) -> Iterator[pa.RecordBatch]:
-    origins = task_cursor().origins
     for run in runs:
         task().split = run.context.split
-        batch = run.rows
-        if _PLACE in batch.schema.names:
-            batch = batch.drop_columns([_PLACE])
-            origins[id(batch)] = _SentPositions(run.rows.column(_PLACE))
-
-        try:
-            yield batch
-        finally:
-            origins.pop(id(batch), None)
+        yield from with_sent_origin(run.rows)
     task().split = task().whole_split
+
+
+def with_sent_origin(sent: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+    """Yield a batch without the column of places, which meanwhile are its origin. See `origins.py`."""
+    origins = task_cursor().origins
+    batch = sent
+    if PLACE_COLUMN in sent.schema.names:
+        batch = sent.drop_columns([PLACE_COLUMN])
+        origins[id(batch)] = SentPositions(sent)
+
+    try:
+        yield batch
+    finally:
+        origins.pop(id(batch), None)

@@ -21,11 +21,13 @@ import msgspec
 from jobrunner.dataset.expressions.arguments import refuse_polars
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import (
+    CachedCall,
     Column,
     Expression,
     columns_in,
     functions_in,
     has_expensive_apply,
+    walk,
     windows_in,
 )
 from jobrunner.dataset.plan.lineage import (
@@ -437,6 +439,7 @@ class Node(_WithBindings, frozen=True, eq=False, dict=True):
     def __post_init__(self) -> None:
         if self.bindings is _UNSET_BINDINGS:
             msgspec.structs.force_setattr(self, "bindings", Bindings(self.functions))
+            _refuse_cached_calls(self.call.method, self.expressions if self.functions else ())
 
     @property
     @abstractmethod
@@ -490,6 +493,15 @@ class Node(_WithBindings, frozen=True, eq=False, dict=True):
     def upstream(self) -> "Sequence[Node]":
         """The nodes that this one depends on, each after its inputs."""
         return topological(self, attrgetter("inputs"))[:-1]
+
+
+def _refuse_cached_calls(method: str, expressions: Iterable[Expression]) -> None:
+    # Moved out of its expression, such a function would be called for rows from which `when` protects it.
+    if any(isinstance(part, CachedCall) for expression in expressions for part in walk(expression)):
+        raise SpecError(
+            f"{method}: apply() with cache= must be a whole column of select() or with_columns(); "
+            "add that column first, and refer to it by name"
+        )
 
 
 Schemas = Mapping[Node, RowSchema]

@@ -74,6 +74,7 @@ from jobrunner.support.system.imports import LazyModule
 
 # The rules import pyarrow, which a plan without any known type does not need.
 if TYPE_CHECKING:
+    from jobrunner.dataset.cache.options import CacheOptions
     from jobrunner.dataset.expressions.polars_expressions import PolarsFunction
     from jobrunner.dataset.plan import type_rules
 else:
@@ -329,6 +330,48 @@ class MapNode(Node, frozen=True, eq=False):
         if self.declared is not None:
             return type_rules.declared_schema(self.declared, is_of_batches=self.method == "map_batches")
         return inputs[0] if self.method == "filter" else UNKNOWN_SCHEMA
+
+
+class CachedNode(MapNode, frozen=True, eq=False, kw_only=True):
+    """The calls of a function with `cache=`. For `apply`, the column `result` replaces the columns `arguments`."""
+
+    cache: CacheOptions
+    arguments: tuple[str, ...] = ()
+    result: str = ""
+    result_type: pa.DataType | None = None
+
+    # Its own stages spread the rows, and store the results.
+    has_expensive_calls = False
+    stores_results = False
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        # A kept record is the whole row.
+        if not self.arguments or (self.policy and self.policy.on_error == "keep"):
+            return super().uses
+        return [row_by_row(Key("apply", self.arguments))]
+
+    @cached_property
+    def functions(self) -> tuple[object, ...]:
+        return (self.function,)
+
+    @property
+    def row_count(self) -> RowCount:
+        return SOME_ROWS if self.drops_failed_records else SAME_ROWS
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        if not self.arguments:
+            return [OPAQUE]
+        all_arguments = Call("struct", tuple(map(Column, self.arguments)), {"names": self.arguments})
+        named = {self.result: ColumnOrigin(all_arguments, Derivation.DEPENDENT)}
+        return [replace(UNCHANGED, named=named, removed=frozenset(self.arguments))]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if not self.arguments:
+            return super().schema(inputs)
+        (schema,) = inputs
+        types = {name: data_type for name, data_type in schema.types.items() if name not in self.arguments}
+        return RowSchema(types | {self.result: self.result_type}, schema.is_open)
 
 
 def _store(record: object) -> object:

@@ -12,7 +12,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from numbers import Number
@@ -222,6 +222,8 @@ class Task:
     # For datasets: by operation, a function that returns the field names seen so far. See dataset/operators/fields.py.
     noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)
     hot_keys: dict[str, int] = field(default_factory=dict, init=False)  # Estimated rows, for a shuffle of batches.
+    hides_sizes: bool = field(default=False, init=False)  # The masters must not learn the sizes of its partitions.
+    cleanup: ExitStack = field(default_factory=ExitStack, init=False)  # It closes when the task ends, even in failure.
     _last_progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, given_params: Params) -> None:
@@ -401,6 +403,11 @@ def set_files(files: dict[str, str]) -> None:
     _files = files
 
 
+def shipped_files() -> list[str]:
+    """Return the paths of the files and extracted archives that ship with the current job."""
+    return list(_files.values())
+
+
 def task() -> Task:
     """Return the attempt running in this process. Raises OutsideTask if there is none."""
     if _current is None:
@@ -491,7 +498,8 @@ def running(current: Task) -> Iterator[Task]:
     _current = current
     os.environ[IN_TASK] = "1"
     try:
-        yield current
+        with current.cleanup:
+            yield current
     finally:
         os.environ.pop(IN_TASK, None)
         _current = None

@@ -19,7 +19,7 @@ _HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})
 
 _SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Matches setter names.
 
-_WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
+is_write_mode = re.compile(r"[awx][bt+]{0,2}").fullmatch
 
 _SEED_CALL = re.compile(rb"seed\w*\s*\(")
 
@@ -48,12 +48,17 @@ class Statement(msgspec.Struct, frozen=True, eq=False):
     def strings_in_calls(self, namespace: dict[str, Any]) -> Iterator[str]:
         """Yield the strings that may name a file that the statement reads, such as the database that it opens."""
         for call in (node for node in ast.walk(self.node) if isinstance(node, ast.Call)):
-            nodes = list(ast.walk(call))
-            values = [node.value for node in nodes if isinstance(node, ast.Constant)]
-            values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]
-            strings = [str(value) for value in values if isinstance(value, str | PurePath)]
-            if not any(map(_WRITE_MODE.fullmatch, strings)):
+            strings = strings_in(call, namespace)
+            if not any(map(is_write_mode, strings)):
                 yield from strings
+
+
+def strings_in(tree: ast.AST, namespace: dict[str, Any]) -> list[str]:
+    """Return the strings and paths that an expression has as constants, or names as globals."""
+    nodes = list(ast.walk(tree))
+    values = [node.value for node in nodes if isinstance(node, ast.Constant)]
+    values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]
+    return [str(value) for value in values if isinstance(value, str | PurePath)]
 
 
 def may_use_own_path(source: bytes) -> bool:

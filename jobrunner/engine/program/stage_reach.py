@@ -83,7 +83,7 @@ class Program:
 
     def reach_of(self, functions: dict[str, Any], others: Set[int]) -> StageReach:
         """Walk from functions that are named by their role. `others` are the `function_ids` of the job."""
-        return _StageWalk(self, functions, others).result()
+        return StageWalk(self, functions, others).result()
 
 
 def function_ids(functions: Iterable[Any]) -> set[int]:
@@ -106,7 +106,7 @@ def _is_logger_class(value: object) -> bool:
     return isinstance(value, type) and "Logger" in value.__name__ and library_named(package_of(value)).is_logging
 
 
-class _StageWalk(Walk):
+class StageWalk(Walk):
     def __init__(self, job: Program, functions: dict[str, Any], others: Set[int]) -> None:
         self._job = job
         self._packages: set[str] = set()  # Top-level names of the modules reached that do not ship with the job.
@@ -403,9 +403,7 @@ class _StageWalk(Walk):
                 incomparable.append(self._name(reached.places[-1]))
 
         statements = {
-            module: [
-                ast.dump(statement.node) for statement in self._job.statements[module] if statement in self._included
-            ]
+            module: [self._syntax_of(each.node) for each in self._job.statements[module] if each in self._included]
             for module in dict.fromkeys(self._included.values())
         }
         statement_strings = [
@@ -432,6 +430,9 @@ class _StageWalk(Walk):
             reads_arguments=self._reads_arguments(),
             texts=frozenset((self._texts | words) - docstrings),
         )
+
+    def _syntax_of(self, statement: ast.stmt) -> str:
+        return ast.dump(statement)
 
     def _read_imported_modules(self) -> dict[str, bytes]:
         """Hash the job's modules that only tasks import, and note the packages that functions import."""

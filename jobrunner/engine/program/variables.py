@@ -4,7 +4,7 @@ A dataset asks this for each function that it is given, so the search is bounded
 """
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
 from functools import cached_property, partial
 from inspect import getattr_static
@@ -30,6 +30,15 @@ def environment_variables_of(function: FunctionType) -> Iterator[str]:
     for _, key in lookups(function.__code__, _ENVIRONMENT_READERS, function.__globals__):
         if isinstance(key, str):
             yield key
+
+
+def environment_variables_in(functions: Iterable[FunctionType], names: Set[str], texts: Set[str]) -> set[str]:
+    """Return the variables that functions may look up, given the `names` and the `texts` that they reach."""
+    variables = {name for function in functions for name in environment_variables_of(function)}
+    if not _ENVIRONMENT_READERS.isdisjoint(names):
+        # A helper may take the name as its argument. Shells set the variable "_", which is a common separator.
+        variables |= texts - {"_"}
+    return variables
 
 
 def _is_users(value: object) -> bool:

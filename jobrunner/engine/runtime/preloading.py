@@ -25,6 +25,9 @@ def preload(run: ipc.ExecuteAttempt, plan: JobPlan, stage_function: object, prog
     # The results of the slot's tasks depend on the files that its model was loaded from.
     with opened_files.observer.observing(run.directory), running(task):
         for function in filter(has_slot_setup, user_functions(stage_function)):
+            # Its cache may have all answers.
+            if any(function is other for other in traits.with_cache):
+                continue
             # A function with a timeout is set up in the child process that will call it.
             timeout_s = 0.0 if is_fused(stage_function) else plan.input.timeout_s
             if any(function is other for other in traits.with_timeout):

@@ -45,6 +45,7 @@ from jobrunner.engine.runtime.user_code import (
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError, NonRetryableError, TaskError
 from jobrunner.support.spec.error_policy import ErrorPolicy
+from jobrunner.support.spec.notes import CallCounts
 
 # This many failures cause a setup. The number doubles with each setup that saves no record.
 _SUSPENDED_MIN = 3
@@ -104,6 +105,7 @@ class RecordCall(msgspec.Struct, eq=False):
 class ErrorGuard:
     """Applies the error policy of one function in one task. `dropped` is emitted in place of a skipped record.
 
+    With `gives_reasons`, the failure's reason is emitted instead, and the caller counts and sets aside the records.
     Pass all records to `run`, or else all finished calls to `settle`, followed by `finish`.
     """
 
@@ -113,6 +115,7 @@ class ErrorGuard:
         limits: CallLimits,
         *,
         dropped: tuple[object, ...] = (),
+        gives_reasons: bool = False,
         set_up_again: Callable[[], None] | None = None,
     ) -> None:
         self.policy = policy
@@ -123,10 +126,11 @@ class ErrorGuard:
         self._backoff = Backoff(first_s=limits.retry_delay_s, max_s=RETRY_DELAY_MAX_S)
         self._held_until = 0.0  # No call starts before this time, which a service has named.
         self._dropped = dropped
+        self._gives_reasons = gives_reasons
         self._task = task()
         self._bad_records: BadRecords = self._task.bad_records
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
-        self._counts = self._bad_records.calls_of(policy)
+        self._counts = CallCounts() if gives_reasons else self._bad_records.calls_of(policy)
 
         self._set_up_again = None if policy.on_error == "fail" else set_up_again
         self._set_up_at = 0.0
@@ -349,8 +353,14 @@ class ErrorGuard:
                 original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
 
-        self._set_aside(original, summary_with_causes(original_error(error)))
-        return self._dropped
+        reason = summary_with_causes(original_error(error))
+        if self._gives_reasons:
+            self._counts.failed += 1
+            self._counts.reason = reason
+        else:
+            self._set_aside(original, reason)
+        self._check_for_outage(reason)
+        return (reason,) if self._gives_reasons else self._dropped
 
     def _set_aside(self, record: object, reason: str) -> None:
         if isinstance(record, TracedBatch):
@@ -362,6 +372,7 @@ class ErrorGuard:
             position = None if mark.record is msgspec.UNSET else mark.position()
         self._bad_records.failed(self.policy, position, record, reason)
 
+    def _check_for_outage(self, reason: str) -> None:
         name = self.policy.name
         failures = consecutive_failures[name] = consecutive_failures.get(name, 0) + 1
         plan = self._bad_records.plan

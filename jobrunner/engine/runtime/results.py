@@ -104,7 +104,8 @@ def write_results(
 
     stopwatch.add_bytes("reduce" if is_reduce else "write", summary.bytes)
     # Weights are the sizes of the largest partitions and keys.
-    has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
+    is_partitioned = not is_reduce or stage.batch_partitions > 0
+    has_weights = summary is not NO_ROWS and is_partitioned and not runner.task.hides_sizes
     return block_report(run.start, summary, input_digest, runner.tally, has_weights=has_weights)
 
 

@@ -30,6 +30,10 @@ FILTERED = "join.filtered_rows"
 # Files that were not opened, because the other side of a join lacks their partition values.
 SKIPPED_FILES = "join.skipped_files"
 
+# The rows of a function with `cache=` that have needed no call, and those that have.
+CACHE_HITS = "jobrunner.cache_hits"
+CACHE_CALLS = "jobrunner.cache_calls"
+
 ROWS_TO_WRITE = "output.rows_to_write"  # Counted only if the output requires a minimum of rows (`min_rows`).
 # Only a merge into a table sets the following counters, which the run report reads.
 INSERTED = "output.inserted"

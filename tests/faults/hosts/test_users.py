@@ -70,3 +70,21 @@ def test_owner_outside_the_group_keeps_the_setgid_bit(cluster: Deployment) -> No
     cluster.client.run(f"install -d -o ann -g {UIDS['jobrunner']} -m 2775 {SHARED}/team")
     run_as_ann(cluster, "write('delta', rows_with(1), shared / 'team')")
     assert (cluster.shared / "team/tables/sales").stat().st_mode & 0o7777 == 0o2775
+
+
+CACHED = """
+def answers(cache, count):
+    numbers = jr.from_items([{"n": number} for number in range(count)])
+    rows = numbers.select(answer=jr.apply(lambda number: -number, "n", type="int64", cache=cache))
+    return rows.write_json(shared / "cached", mode="overwrite", mappers=2).report
+"""
+
+
+def test_cache_that_the_submitter_creates_and_a_worker_fills(cluster: Deployment) -> None:
+    run_as_ann(cluster, f"{CACHED}assert [answers(shared / 'answers', n).cache_calls for n in (5, 8)] == [5, 3]")
+
+
+def test_cache_that_only_the_submitter_sees_fails_before_any_call(cluster: Deployment) -> None:
+    assert "does not see the submitter's /tmp/answers" in run_as_ann(
+        cluster, f"{CACHED}answers('/tmp/answers', 5)", check=False
+    )

@@ -144,3 +144,17 @@ def test_example_notebook_runs(tmp_path: Path) -> None:
     assert "committed" in written.data["text/plain"]
     sales = [line.split() for line in one_day.text.splitlines()[3:]]
     assert sales == [["2026-12-16", "north", "1000"], ["2026-12-16", "south", "780"]]
+
+
+def test_cache_notices_a_redefined_function_but_not_a_repeated_cell(tmp_path: Path) -> None:
+    define = "def ask(text):\n    return 'Label ' + text"
+    run = "print(jr.from_items(['a', 'b']).map(ask, cache='answers').write_text('out', **how).report.cache_calls)"
+    cells = ["import jobrunner as jr\nhow = dict(masters=1, mode='overwrite', progress=False)", define, run]
+    cells += [define, run, define.replace("Label", "Judge"), run]
+    book = nbformat.v4.new_notebook(cells=list(map(nbformat.v4.new_code_cell, cells)))
+    resources = {"metadata": {"path": str(tmp_path)}}
+    NotebookClient(book, timeout=120, kernel_name="python3", allow_errors=True, resources=resources).execute()
+
+    first, second, edited = (cell.outputs[-1] for cell in book.cells[2::2])
+    assert (first.text, second.text) == ("2\n", "0\n")
+    assert "__main__.ask" in edited.evalue and "keep_answers=" in edited.evalue

@@ -283,3 +283,31 @@ def test_program_with_its_own_ray_can_name_another(small: SmallRay, home: Path) 
     subprocess.run(words, cwd=home / "work", env=small.env, timeout=COMMAND_S, check=True)
     assert len(list((home / "out").glob("part-*"))) == 2, "the program's own Ray has only one CPU"
     assert not processes_of(home) and not list(home.glob("nodes/*/*"))
+
+
+CACHED = """
+import sys
+
+import ray
+
+import jobrunner as jr
+
+if __name__ == "__main__":
+    ray.init(address=sys.argv[1])
+    settings = {"ray.directory": sys.argv[2] + "/nodes/{node}", "cluster.start_timeout_ms": 120_000}
+    for count in (5, 8):
+        rows = jr.from_items(range(count)).map(lambda number: {"n": -number}, cache="answers")
+        result = rows.write_json("out", mode="overwrite", ray=True, masters=1, workers=2, slots=1, settings=settings)
+        print(result.report.cache_calls)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_cache_outlives_the_clusters_of_its_jobs(nodes: Nodes, home: Path) -> None:
+    (home / "cached.py").write_text(CACHED)
+    words = [sys.executable, "cached.py", nodes.address, str(home)]
+    assert subprocess.run(words, cwd=home, stdout=subprocess.PIPE, text=True, check=True).stdout.split()[-2:] == [
+        "5",
+        "3",
+    ]

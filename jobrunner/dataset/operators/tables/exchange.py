@@ -206,6 +206,11 @@ def _by_bucket(
 # --- by position -----------------------------------------------------------------------------------------------------
 
 
+def first_position(branch: int) -> int:
+    """Return the position of the task's first row. It follows those of the rows of earlier tasks and branches."""
+    return (branch << _BRANCH_SHIFT) + (task().rank << _TASK_SHIFT)
+
+
 class AddPositions(OnBatches, frozen=True):
     """Add a column that ascends with the order of the rows, across all tasks and branches."""
 
@@ -213,7 +218,7 @@ class AddPositions(OnBatches, frozen=True):
     branch: int
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        position = (self.branch << _BRANCH_SHIFT) + (task().rank << _TASK_SHIFT)
+        position = first_position(self.branch)
         for batch in items:
             positions = np.arange(position, position + len(batch))
             position += len(batch)
@@ -357,10 +362,13 @@ class AddRandomKey(RowNumbers, frozen=True):
             number += len(batch)
 
     def _seed_of_run(self) -> int:
-        """Return a seed that is new for each action, but that a resumed run shares, so that it can reuse tasks."""
-        plan = task().plan
-        run = plan.job if plan.resume is None else plan.resume.lineage
-        return int.from_bytes(hashlib.sha256(f"{run} {self.name}".encode()).digest()[:8])
+        return int.from_bytes(hashlib.sha256(f"{run_name()} {self.name}".encode()).digest()[:8])
+
+
+def run_name() -> str:
+    """Return a name that is new for each action, but that a resumed run shares, so that it can reuse tasks."""
+    plan = task().plan
+    return str(plan.job if plan.resume is None else plan.resume.lineage)
 
 
 class SampleRecords(RowNumbers, frozen=True):

@@ -54,22 +54,15 @@ class JobFingerprinter:
             return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker])
 
     def _fingerprint(self, reach: StageReach) -> CodeFingerprint:
-        parts = {f"class {name}": digest(*hashes) for name, hashes in reach.classes.items()}
-        parts |= {name: fingerprint.hex() for name, fingerprint in reach.values.items()}
-        parts |= {f"a top-level statement of {module}": digest(each) for module, each in reach.statements.items()}
+        parts = code_parts(reach)
         parts |= {f"the file {os.path.relpath(path)!a}": file_digest(path) for path in _files_of_statements(reach)}
-        parts |= {f"module {name}": fingerprint.hex() for name, fingerprint in reach.task_modules.items()}
         parts |= {f"package {name}": value for name, value in sorted(self.packages(reach.packages).items())}
-        settings = read_settings()
-        for name in (decimal.__name__, *sorted(settings.keys() & {"locale", "numpy"} & reach.packages)):
-            parts[f"a setting of {name}"] = digest(settings[name])
+        parts |= setting_parts(reach)
         # The plan must not have even a hash of the arguments, so tasks compare them, like a file.
         if reach.reads_arguments:
             parts[COMMAND_LINE] = "is read"
 
-        reuse_blockers = [f"{name} cannot be compared with its earlier value" for name in reach.incomparable]
-        if reach.imports_by_computed_name:
-            reuse_blockers.append("the code imports modules by computed names")
+        reuse_blockers = reuse_blockers_of(reach)
         # Such code may open files without a Python audit event.
         is_unaudited = may_read_unaudited(reach.packages, reach.names)
         texts = reach.texts if is_unaudited or EXISTENCE_TESTS & reach.names else frozenset()
@@ -124,6 +117,27 @@ class JobFingerprinter:
             digests[name] = self._packages[name].digest
             unread += self._packages[name].imports
         return digests
+
+
+def code_parts(reach: StageReach) -> dict[str, str]:
+    """Return the hashes of the classes, values, statements and modules that some functions reach."""
+    parts = {f"class {name}": digest(*hashes) for name, hashes in reach.classes.items()}
+    parts |= {name: fingerprint.hex() for name, fingerprint in reach.values.items()}
+    parts |= {f"a top-level statement of {module}": digest(each) for module, each in reach.statements.items()}
+    return parts | {f"module {name}": fingerprint.hex() for name, fingerprint in reach.task_modules.items()}
+
+
+def setting_parts(reach: StageReach) -> dict[str, str]:
+    settings = read_settings()
+    names = (decimal.__name__, *sorted(settings.keys() & {"locale", "numpy"} & reach.packages))
+    return {f"a setting of {name}": digest(settings[name]) for name in names}
+
+
+def reuse_blockers_of(reach: StageReach) -> list[str]:
+    reuse_blockers = [f"{name} cannot be compared with its earlier value" for name in reach.incomparable]
+    if reach.imports_by_computed_name:
+        reuse_blockers.append("the code imports modules by computed names")
+    return reuse_blockers
 
 
 def _files_of_statements(reach: StageReach) -> Iterator[str]:

@@ -64,6 +64,8 @@ _JOBRUNNER_IO_PATHS = (
     "data/",
     "commit/",
     "lakehouse/",
+    "dataset/cache/directory.py",
+    "dataset/cache/reads.py",
     "engine/resume/",
     "engine/runtime/finished_work.py",
     "engine/runtime/temporary_files.py",
@@ -322,7 +324,7 @@ class ReadObserver:
 
     def on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
         if isinstance(file, int):
-            if any(_STARTS_INTERPRETER.search(caller) for caller in _callers()):
+            if any(_STARTS_INTERPRETER.search(caller) for caller in callers()):
                 self._add_reuse_blocker(_CHILD_STARTED)
             return
 
@@ -362,7 +364,7 @@ class ReadObserver:
         """Return whether `os.open` is opening a directory. Audit events omit `dir_fd`, so later paths are ambiguous."""
         if not os.path.isdir(path) or self._is_exempt(os.path.realpath(path) + os.sep):
             return False
-        return next(_callers(), "") != shutil.__file__  # `rmtree` only deletes.
+        return next(callers(), "") != shutil.__file__  # `rmtree` only deletes.
 
     def on_listing(self, directory: str | bytes | int | None) -> None:
         if isinstance(directory, int):
@@ -405,8 +407,8 @@ class ReadObserver:
             self._note_read(path)
 
         # Libraries run programs such as `uname` in passing, which is no reason to stop a resumed run.
-        caller = next((file for file in _callers() if not _LAUNCHER.search(file)), "")
-        if caller.startswith(JOBRUNNER_DIRECTORY) or not _is_library(caller):
+        caller = next((file for file in callers() if not _LAUNCHER.search(file)), "")
+        if caller.startswith(JOBRUNNER_DIRECTORY) or not is_library(caller):
             self._task_reads.add((f"{UNKNOWN_PREFIX}a child program", ""))
 
     def on_variable(self, name: str) -> None:
@@ -532,7 +534,7 @@ def _is_python_script(name: str, working_directory: str) -> bool:
     return False
 
 
-def _callers() -> Iterator[str]:
+def callers() -> Iterator[str]:
     """Yield the file of each function that has led to the current event, starting with the innermost."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_filename != audit.__file__:
@@ -551,11 +553,11 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
 
     is_jobrunner_io = False
     callee = ""
-    for file in _callers():
+    for file in callers():
         # Libraries call linecache for the source lines of tracebacks and warnings.
         if callee == linecache.__file__ and file != callee:
-            return not _is_library(file) and not file.startswith(JOBRUNNER_DIRECTORY)
-        if file.endswith(_NETRC) and _is_library(file):
+            return not is_library(file) and not file.startswith(JOBRUNNER_DIRECTORY)
+        if file.endswith(_NETRC) and is_library(file):
             return False
         callee = file
 
@@ -565,7 +567,7 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
             if file in (__file__, client_cache.__file__):
                 return False
             is_jobrunner_io = True
-        elif file.startswith(JOBRUNNER_DIRECTORY) or not _is_library(file):
+        elif file.startswith(JOBRUNNER_DIRECTORY) or not is_library(file):
             return not is_jobrunner_io
         elif unless is not None and unless.search(file):
             return False
@@ -573,5 +575,5 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
     return not is_jobrunner_io and threading.current_thread().name != _STORE_THREAD
 
 
-def _is_library(file: str) -> bool:
+def is_library(file: str) -> bool:
     return is_installed(file) or file.startswith("<frozen ")

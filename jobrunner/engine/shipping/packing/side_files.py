@@ -28,12 +28,12 @@ class FoundFile(msgspec.Struct, frozen=True):
 
 def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> list[SideFile]:
     """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError."""
-    return load_files(_find_files(job), spools, "<files>", bytes_max=bytes_max)
+    return load_files(find_files(job), spools, "<files>", bytes_max=bytes_max)
 
 
 def side_file_names(job: JobGraph) -> dict[str, str]:
     """Return the names of the job's files, apart from archives, by their absolute paths. Raises SpecError."""
-    found = _find_files(job) if job.files else {}
+    found = find_files(job) if job.files else {}
     return {os.path.abspath(file.path): name for name, file in found.items() if file.key == "files"}
 
 
@@ -64,9 +64,10 @@ def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, by
     ]
 
 
-def _find_files(job: JobGraph) -> dict[str, FoundFile]:
+def find_files(job: JobGraph) -> dict[str, FoundFile]:
+    """Return the job's files and archives, by the names that tasks use. Raises SpecError."""
     job_directory = directory_of(job)
-    files: dict[str, FoundFile] = {}  # By the name that tasks use.
+    files: dict[str, FoundFile] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for entry in [os.fspath(path) for path in paths]:
             root, root_name = _parse_file_argument(key, entry, job_directory)

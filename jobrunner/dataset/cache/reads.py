@@ -1,0 +1,104 @@
+"""Notices that a call reads a file that neither its key nor the guard covers. Its answer would outlive an edit.
+
+Libraries read their certificates and settings in passing. So a read counts only if the user's own code makes it, or if
+the path is one of the call's arguments. Native code raises no audit event, and goes unnoticed.
+"""
+
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import PurePath
+from typing import Any
+
+from jobrunner.data.formats.binary.whole_files import File
+from jobrunner.dataset.cache.options import CoveredFiles
+from jobrunner.engine.functions.context import CallContext, current_call, shipped_files
+from jobrunner.engine.program.modules import is_installed
+from jobrunner.engine.resume.submitter.file_digests import file_digest
+from jobrunner.engine.resume.task.opened_files import callers, is_library
+from jobrunner.engine.shipping.loading import audit
+from jobrunner.support.system import portability
+
+# These modules of the standard library open a file on behalf of their caller.
+_OPENER = re.compile(
+    r"/(pathlib|gzip|bz2|lzma|compression|zipfile|tarfile|shutil|configparser|wave)[/.]|<frozen codecs>"
+)
+
+# The times of files come from a clock that may lag by this much.
+_FILE_CLOCK_LAG_NS = 20_000_000
+
+
+class FileRule:
+    """Decides which files the calls of one function in one attempt may read."""
+
+    def __init__(self, covered: CoveredFiles) -> None:
+        self._covered = covered
+        self._started_ns = time.time_ns() - _FILE_CLOCK_LAG_NS
+        _start_listening()
+
+    def forbids(self, path: str, arguments: tuple[object, ...]) -> bool:
+        """Return whether the read that is being audited would make an answer depend on a file. Raises OSError."""
+        values = list(_leaves(arguments))
+        reader = next((file for file in callers() if not _OPENER.search(file)), "")
+        if is_library(reader) and path not in (value for value in values if type(value) is str):
+            return False
+
+        real = os.path.realpath(path)
+        if is_installed(real) or real.startswith(portability.KERNEL_DIRECTORIES) or not os.path.isfile(real):
+            return False
+        # This also notices an edit while the job runs, and a worker with another version.
+        if digests := self._covered.digests.get(os.path.basename(real)):
+            if file_digest(real) in digests:
+                return False
+        # The calls have made this file themselves, as they do with a download.
+        elif os.stat(real).st_ctime_ns >= self._started_ns:
+            return False
+
+        in_key = (value.path for value in values if isinstance(value, File))
+        if any(PurePath(real).is_relative_to(os.path.realpath(known)) for known in (*in_key, *shipped_files())):
+            return False
+        places = (PurePath(real), *PurePath(real).parents)
+        patterns = map(os.path.realpath, self._covered.patterns)
+        return not any(str(place) == pattern or place.full_match(pattern) for pattern in patterns for place in places)
+
+
+class WatchedCall(CallContext):
+    """The context of one call, or of the setup, of a function with a cache."""
+
+    rule: FileRule | None = None
+    arguments: tuple[object, ...] = ()
+    forbidden_file: str = ""  # An error in the audit hook could be caught by the function.
+
+
+@cache
+def _start_listening() -> None:
+    audit.listen(["open", "sqlite3.connect"], _note_read)
+
+
+def _note_read(event: str, event_arguments: tuple[Any, ...]) -> None:
+    call = current_call.get()
+    if not isinstance(call, WatchedCall) or call.rule is None:
+        return
+    # A log or another file that the function also writes is no input of its answers.
+    if event == "open" and event_arguments[2] & os.O_ACCMODE != os.O_RDONLY:
+        return
+
+    # The rule reads files too.
+    token = current_call.set(None)
+    # The file may be a descriptor, or be gone.
+    with suppress(OSError, TypeError, ValueError):
+        path = os.fsdecode(event_arguments[0])
+        if call.rule.forbids(path, call.arguments):
+            call.forbidden_file = path
+    current_call.reset(token)
+
+
+def _leaves(value: object) -> Iterator[object]:
+    if isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _leaves(item)
+    else:
+        yield value

@@ -1,0 +1,77 @@
+"""What only the source text of functions tells: hashes that survive a new Python, and the files that they write."""
+
+import ast
+from collections.abc import Iterable, Iterator
+from types import CodeType, FunctionType
+from typing import Any
+
+from jobrunner.engine.program.effects import is_write_mode, strings_in
+from jobrunner.engine.program.modules import is_installed
+from jobrunner.engine.program.sources import ProgramFiles, called_name, syntax_tree
+from jobrunner.engine.program.stage_reach import Program, StageReach, StageWalk
+from jobrunner.support.annotations import annotations_of
+
+# These methods of a path write to it.
+_WRITING_METHODS = frozenset({"write_text", "write_bytes", "touch"})
+
+
+def portable_reach(program: Program, functions: dict[str, Any]) -> StageReach:
+    """Like `Program.reach_of`, but hash the syntax of each function that has source text, in place of its bytecode."""
+    return _PortableWalk(program, functions, frozenset()).result()
+
+
+class _PortableWalk(StageWalk):
+    def _represent_function(self, function: FunctionType) -> Any:
+        definitions = [] if self.is_library_object(function) else _definitions(function.__code__, self._files)
+        if not definitions or self._is_ours(function):
+            return super()._represent_function(function)
+        syntax = _plain_syntax(definitions)
+        return self._hash("function", [syntax, annotations_of(function), *self._bound_values(function)])
+
+    def _add_value(self, value: Any, place: tuple[str | int, str]) -> None:
+        # Each Python generates the methods of a dataclass or a named tuple in its own way. An int identifies a class.
+        is_method = isinstance(place[0], int) and isinstance(value, FunctionType)
+        file = value.__code__.co_filename if is_method else ""
+        if not (file == "<string>" or is_installed(file)):
+            super()._add_value(value, place)
+
+    def _syntax_of(self, statement: ast.stmt) -> str:
+        return repr(_plain_syntax(statement))
+
+
+def _definitions(code: CodeType, files: ProgramFiles) -> list[ast.AST]:
+    """Return the definition of a function. For a lambda, return all that start on its line."""
+    definitions: list[ast.AST] = []
+    for node in ast.walk(syntax_tree(files.text_of(code.co_filename))):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            first = next(iter(getattr(node, "decorator_list", ())), node)
+            if (getattr(node, "name", "<lambda>"), first.lineno) == (code.co_name, code.co_firstlineno):
+                definitions.append(node)
+    return definitions
+
+
+def _plain_syntax(node: object) -> object:
+    """Return a tree as lists. Empty fields are left out, because a later Python may add some."""
+    if isinstance(node, ast.Constant):
+        return [node.value]
+    if isinstance(node, ast.AST):
+        fields = [[name, _plain_syntax(value)] for name, value in ast.iter_fields(node) if value]
+        return [type(node).__name__, *fields]
+    return list(map(_plain_syntax, node)) if isinstance(node, list) else node
+
+
+def written_strings(functions: Iterable[FunctionType], files: ProgramFiles) -> set[str]:
+    """Return the strings that name a file which these functions write to, such as a log of their calls."""
+    strings = set[str]()
+    for function in functions:
+        for call in _calls_in(_definitions(function.__code__, files)):
+            if called_name(call) in _WRITING_METHODS:
+                strings.update(strings_in(call.func, function.__globals__))
+            elif called_name(call) == "open":
+                given = strings_in(call, function.__globals__)
+                strings.update(given if any(map(is_write_mode, given)) else ())
+    return strings
+
+
+def _calls_in(trees: Iterable[ast.AST]) -> Iterator[ast.Call]:
+    return (node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Call))
