@@ -44,7 +44,10 @@ class CachedApplication(Application, frozen=True, kw_only=True):
     arguments: Arguments
 
     may_yield = False
-    is_cached = True
+
+    @property
+    def cache_directory(self) -> str:
+        return self.cache.directory
 
 
 class Caller:

@@ -141,7 +141,11 @@ class Application(Operator, frozen=True):
     policy: ErrorPolicy | None = None
 
     may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
-    is_cached: ClassVar[bool] = False
+
+    @property
+    def cache_directory(self) -> str | None:
+        """The URL of the function's stored answers, which is "" until the job is submitted. None without a cache."""
+        return None
 
     @property
     def batch_rows(self) -> int:
@@ -179,7 +183,8 @@ class Fused(msgspec.Struct, frozen=True, dict=True):
             functions=tuple(function for operator in self.operators for function in operator.functions),
             policies=tuple(policy for operator in self.operators for policy in operator.policies),
             with_timeout=tuple(step.function for step in steps if step.policy and step.policy.timeout_s),
-            with_cache=tuple(step.function for step in steps if step.is_cached),
+            with_cache=tuple(step.function for step in steps if step.cache_directory is not None),
+            cache_directories=tuple(step.cache_directory for step in steps if step.cache_directory),
             has_expensive_calls=has_expensive_step or has_expensive_apply(expressions),
             stores_results=any(operator.stores_results for operator in self.operators),
             result_policy=self.result_policy,

@@ -54,6 +54,7 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.
     with_timeout: tuple[object, ...] = ()  # Those of `functions` that have a timeout.
     with_cache: tuple[object, ...] = ()  # Those of `functions` that are called only for rows without a stored answer.
+    cache_directories: tuple[str, ...] = ()  # The URLs of their answers.
     is_rescan: bool = False  # Another stage reads the same source, and its records are those that count as read.
     has_expensive_calls: bool = False  # Whether `is_expensive` holds for one of `functions`, given its options.
     stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.

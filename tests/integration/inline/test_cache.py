@@ -218,7 +218,8 @@ def test_each_row_of_a_failed_key_is_kept_and_only_that_key_is_called_again(sour
 def test_failure_names_its_row_and_keeps_the_earlier_answers():
     with pytest.raises(TaskError, match="no answer for t0") as caught:
         answered(csv_file(), unreliable, retries=1, retry_delay=0).collect(inline=True, mappers=1)
-    assert any("{'id': 0, 'text': 't0'}" in note and "in.csv" in note for note in caught.value.__notes__)
+    place, record = caught.value.__notes__
+    assert "in.csv" in place and "{'id': 0, 'text': 't0'}" in record
     before = paid()
     assert before.count("t0") >= 2
 

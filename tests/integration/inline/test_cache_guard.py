@@ -187,6 +187,7 @@ def test_resumed_run_reuses_the_stages_of_a_cache(filled):
 
     filled.edit('raise jr.NonRetryableError("a mistake")', 'return {"answer": answer}')
     resumed = filled.run(params=PARAMS, resume=True)
+    assert resumed.error is None
     keys, calls, _ = resumed.plan.stages
     assert (resumed.reused[keys.name], resumed.reused[calls.name]) == (keys.tasks, calls.tasks), resumed.rerun_reasons
     assert len(resumed.records) == LINES + 1

@@ -133,6 +133,8 @@ class JobCodeFingerprints:
         codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
         before_stored = _stages_up_to_stored_results(self.job)
         own_paths = {plan.output.url, *(file.url for file in plan.inputs)}
+        # A cache changes with every answer, which must not look like a change to a directory that the code names.
+        own_paths.update(url for stage in self.job.stages for url in traits_of(stage.function).cache_directories)
         fingerprints: list[Fingerprint] = []
         for (name, source), code in codes.items():
             stage = plan.stage(StageName(name))
