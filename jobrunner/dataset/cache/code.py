@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.dataset.cache.options import CacheOptions, CoveredFiles
+from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.program.portable import portable_reach, written_strings
@@ -58,7 +59,8 @@ def code_of(function: object, cache: CacheOptions, request: JobRequest) -> Code:
     snapshot = reach_of(function, graph.module, local_files)
     imported = [name for name in sorted(snapshot.used) if snapshot.modules[name].is_importable]
     program = Program(snapshot, find_modules(imported, snapshot.codes, imported).local, local_files, ignored)
-    reach = program.reach_of({"function": function}, frozenset())
+    roots = {f"function {short_name(function)}": function}
+    reach = program.reach_of(roots, frozenset())
     for reason in reuse_blockers_of(reach):
         logger.warning("cache: a change may go unnoticed, because %s", reason)
 
@@ -72,7 +74,7 @@ def code_of(function: object, cache: CacheOptions, request: JobRequest) -> Code:
     others |= _file_parts(files, graph, ignored) | dependency_versions(graph) | setting_parts(reach)
     if cache.batch_format:
         others["batch_format"] = cache.batch_format
-    portable = code_parts(portable_reach(program, {"function": function}))
+    portable = code_parts(portable_reach(program, roots))
     return Code(code_parts(reach) | others, portable | others, _covered(files, graph))
 
 

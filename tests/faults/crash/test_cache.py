@@ -1,6 +1,7 @@
 """A function with `cache=` goes through kills of real processes, and no answer that was stored is paid for again."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,7 +23,9 @@ KEYS = 40
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with cluster_for(tmp_path_factory.mktemp("cache"), SETTINGS, masters=3, workers=2, slots=1) as running:
+    # A lost task must run again, instead of copying its finished work.
+    settings = SETTINGS | {"shuffle.coalesce_bytes": 0, "resume.bytes_max": 0}
+    with cluster_for(tmp_path_factory.mktemp("cache"), settings, masters=3, workers=2, slots=1) as running:
         yield running
 
 
@@ -130,14 +133,17 @@ def test_rerun_of_lost_calls_gives_the_same_rows(cluster, tmp_path):
     """Part of the output is finished when all answered rows are lost, and the failed calls would now succeed."""
     numbers = jr.from_items([{"n": number} for number in range(KEYS)])
     job = numbers.map(fails_at_first, cache=tmp_path / "answers", on_error="keep").map(hold_last_row).to_job("jsonl")
-    settings = {"shuffle.coalesce_bytes": 0, "resume.bytes_max": 0}
-    options = {"params": {"folder": tmp_path}, "mappers": 2, "reducers": 2, "settings": settings}
+    options = {"params": {"folder": tmp_path}, "mappers": 2, "reducers": 2}
     handle = cluster.client.submit(job, output=tmp_path / "out", **options)
 
     wait_until((tmp_path / "held").is_symlink, what="the last row")
-    (last,) = (stage.name for stage in handle.status().stages if "hold_last_row" in stage.name)
+    (last,) = (stage.name for stage in handle.status().stages if stage.name.startswith("3-"))
     cluster.wait_for_tasks(handle, 1, stage=last)
-    kill_workers(cluster, None)
+    for worker in cluster.workers:
+        cluster.kill_worker(worker)
+    for blocks in cluster.directory.glob("worker-*/blocks"):
+        shutil.rmtree(blocks)
+    cluster.start_missing()
     (tmp_path / "go").touch()
     _, calls, *_ = handle.wait(120).status.stages
 

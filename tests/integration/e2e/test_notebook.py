@@ -157,4 +157,4 @@ def test_cache_notices_a_redefined_function_but_not_a_repeated_cell(tmp_path: Pa
 
     first, second, edited = (cell.outputs[-1] for cell in book.cells[2::2])
     assert (first.text, second.text) == ("2\n", "0\n")
-    assert "__main__.ask" in edited.evalue and "keep_answers=" in edited.evalue
+    assert "the function ask" in edited.evalue and "keep_answers=" in edited.evalue

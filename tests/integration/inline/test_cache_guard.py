@@ -36,7 +36,7 @@ FLOW = """
             self.prompt = Path(__file__).with_name("prompt.txt").read_text() + Path(self.template).read_text()
 
         def __call__(self, line):
-            with open("calls.log", "a") as log, open("usage.csv", "a") as usage:
+            with open("calls.log", "a") as log, open("usage.out", "a") as usage:
                 log.write(line + "\\n")
                 usage.write("1\\n")
             variables = os.environ["MAX_TOKENS"], setting("REGION"), jr.param("model"), jr.param("api_key")
