@@ -27,8 +27,9 @@ def head(
 ) -> None:
     """Print the columns and first rows of data.
 
-    Reads a file, a directory, the output of a job, or a Delta, Iceberg or database table, as a dataset would. It
-    needs no cluster. Long values are cut, and columns that do not fit the terminal continue below.
+    Reads a file, a directory, the output of a job, or a Delta, Iceberg or database table, as a dataset would. It also
+    shows the answers in a cache. It needs no cluster. Long values are cut, and columns that do not fit the terminal
+    continue below.
 
     \b
     Examples:

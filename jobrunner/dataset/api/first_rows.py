@@ -22,6 +22,7 @@ from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
 from jobrunner.data.storage.urls import compression_of, is_database_url, is_local, local_path, shown_url
 from jobrunner.dataset.api.display import shown_column
+from jobrunner.dataset.cache.contents import is_cache, stored_answers
 from jobrunner.dataset.operators.tables.exchange import HeadRows
 from jobrunner.dataset.scans.factory import open_scan
 from jobrunner.dataset.scans.interface import local_context
@@ -55,6 +56,8 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             output = _output_at(url)
             if output is not None and _format_name(output) not in _TYPED_FORMATS:
                 return _table_of_output(output, count)
+            if output is None and is_cache(url):
+                return _table_of_records(stored_answers(url), count, is_pair=False)
             format = _detect_format(url) if output is None else _format_name(output)
         resolved_format = input_format(format)
         scan = open_scan(Input(url, resolved_format), settings)

@@ -91,3 +91,13 @@ def test_any_table_fits_and_is_printable():
     lines = format_table(table, width=50).splitlines()
     assert all(len(line) <= 50 and line.isprintable() for line in lines)
     assert "\n".join(lines).count("00:00:00.000000001") == 2
+
+
+def test_cache_shows_its_answers_without_failures(tmp_path):
+    def invert(number):
+        return 12 // number
+
+    rows = jr.from_items([0, 3, 4, 4]).map(invert, cache=tmp_path / "answers", on_error="skip")
+    assert rows.collect(inline=True) == [4, 3, 3]
+    heading, _, *shown = head(tmp_path / "answers")[:4]
+    assert heading[0] == "answer" and sorted(row[0] for row in shown) == ["3", "4"]
