@@ -59,7 +59,6 @@ nav:
   - Recipes:
       - recipes/index.md
       - recipes/daily-partitions.md
-      - recipes/incremental-load.md
       - recipes/web-logs.md
       - recipes/daily-totals.md
       - recipes/upserts.md
@@ -79,6 +78,7 @@ nav:
       - recipes/training-set.md
       - recipes/flaky-api.md
       - recipes/labels.md
+      - recipes/index-of-chunks.md
       - recipes/images.md
       - recipes/testing.md
       - recipes/debugging.md
@@ -101,6 +101,7 @@ nav:
           - reference/types.md
           - reference/jobs.md
           - reference/expensive-functions.md
+          - reference/cache.md
           - reference/context.md
           - reference/imports.md
           - reference/testing.md

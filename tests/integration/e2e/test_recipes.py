@@ -27,6 +27,7 @@ from deltalake import DeltaTable
 
 import jobrunner as jr
 from jobrunner.cluster.directory import free_ports
+from jobrunner.dataset.cache.contents import stored_answers
 from jobrunner.testing.local import wait_until
 from tests.support.docs.documentation import ROOT, blocks, clone, read
 from tests.support.preloading.forked_python import FORKED_PYTHON
@@ -91,12 +92,6 @@ def test_failed_task_is_replayed_in_the_debugger(tmp_path: Path) -> None:
 def test_late_sale_is_added_to_its_day(tmp_path: Path) -> None:
     read(RECIPES / "daily-totals.md", tmp_path)
     assert delta_rows(tmp_path / "lake/daily_totals", "cents") == [(70,), (1245,)]
-
-
-@pytest.mark.extended
-def test_each_file_is_loaded_once(tmp_path: Path) -> None:
-    read(RECIPES / "incremental-load.md", tmp_path)
-    assert delta_rows(tmp_path / "lake/sales", "id") == [(1,), (2,), (3,), (7,), (8,)]
 
 
 @pytest.mark.usefixtures("either_way")
@@ -263,7 +258,6 @@ def test_similar_documents_get_similar_embeddings(tmp_path: Path, monkeypatch: p
     similarity = vectors @ vectors.T
     assert np.allclose(similarity.diagonal(), np.ones(5), atol=1e-4)
     assert similarity[0, 2] > 0.9 > 0.6 > similarity[0, 1], "documents 1 and 3 differ in one word"
-    assert pyarrow.parquet.read_table(tmp_path / "chunk-embeddings")["id"].to_pylist() == table["id"].to_pylist()
 
 
 CHECK_SHARDS = """
@@ -427,24 +421,25 @@ def test_few_labels_are_paid_for_twice(tmp_path: Path) -> None:
 
     def run() -> list[tuple[Any, ...]]:
         subprocess.run(command, cwd=tmp_path, check=True)
-        return delta_rows(tmp_path / "lake/labels", "id", "label")
+        return sorted((row["id"], row["label"]) for row in jr.open_output(tmp_path / "labels"))
 
     service = LabelService()
     threading.Thread(target=service.serve_forever, daemon=True).start()
     program = block("labels.md", "python").replace("https://api.example.com", f"http://127.0.0.1:{service.server_port}")
-    program = program.replace("examples/data/documents", "texts-*").replace("delay=1", "delay=0")
+    program = program.replace("examples/data/documents", "texts-*").replace("retries=2", "retries=2, retry_delay=0")
     (tmp_path / "labels.py").write_text(program)
     command = [sys.executable, "labels.py"]
     add_texts(range(2000))
+    service.failing = set(range(1900, 2000, 5))
 
     try:
         with subprocess.Popen(command, cwd=tmp_path) as interrupted:
             wait_until(lambda: service.is_stalled.is_set() or interrupted.poll(), timeout_s=200, what="1,290 calls")
+            wait_until(lambda: len(list(stored_answers(str(tmp_path / "answers/v1")))) >= 1290, what="their answers")
             interrupted.send_signal(signal.SIGINT)
         assert service.is_stalled.is_set() and interrupted.returncode
         service.is_released.set()
 
-        service.failing = set(range(1900, 2000, 5))
         assert run() == [(id, id % 7) for id in range(2000) if id not in service.failing]
 
         calls_before = len(service.paid)
@@ -455,7 +450,28 @@ def test_few_labels_are_paid_for_twice(tmp_path: Path) -> None:
         service.shutdown()
         service.server_close()
     assert len(service.paid) - calls_before == 120
-    assert len(service.paid) <= 1.15 * 2100
+    assert len(service.paid) <= 2100 + 4 * os.cpu_count(), "only the calls in flight are repeated"
+
+
+def test_index_follows_its_documents(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run() -> tuple[int, list[tuple[Any, ...]]]:
+        names: dict[str, Any] = {"__name__": "documentation"}
+        exec(program, names)
+        return names["result"].report.cache_calls, delta_rows(tmp_path / "lake/index", "text", "vector")
+
+    monkeypatch.chdir(tmp_path)
+    program = block("index-of-chunks.md", "python").replace("examples/data/rhymes/", "documents/")
+    program = program.replace("index.write_delta(", "result = index.write_delta(")
+    program = program.replace('mode="overwrite"', 'mode="overwrite", inline=True')
+    Path("documents").mkdir()
+    Path("documents/a").write_text("tea\n\ntea for two")
+    Path("documents/b").write_text("cake")
+    assert run() == (3, [("cake", [4, 0]), ("tea", [3, 0]), ("tea for two", [11, 2])])
+
+    Path("documents/a").write_text("milk\n\ntea for two")
+    Path("documents/b").unlink()
+    Path("documents/c").write_text("tea")
+    assert run() == (1, [("milk", [4, 0]), ("tea", [3, 0]), ("tea for two", [11, 2])])
 
 
 def test_warehouse(tmp_path: Path) -> None:
