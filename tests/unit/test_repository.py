@@ -95,7 +95,7 @@ def test_only_registries_name_connectors(modules: Modules) -> None:
                 if re.match(r"jobrunner\.(connectors|dataset|lakehouse)", text)
             }
     registries = set(product(["commit/registry.py", "data/formats/registry.py"], ["connectors", "lakehouse"]))
-    assert named == registries | {("client/submission/preparation.py", "lakehouse")}
+    assert named == registries | set(product(["client/submission/preparation.py"], ["dataset", "lakehouse"]))
 
 
 @pytest.mark.long

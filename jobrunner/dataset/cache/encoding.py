@@ -8,9 +8,12 @@ so colleagues can share a cache.
 """
 
 import hashlib
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, IntEnum, auto
+from itertools import chain
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -65,6 +68,15 @@ class _Tag(IntEnum):
 def key_of(arguments: tuple[object, ...]) -> bytes:
     """Return the key of a call. This reads each `File`. Raises NonRetryableError for an object of another type."""
     return hashlib.sha256(_encode(list(arguments), _Role.ARGUMENT)).digest()[:KEY_BYTES]
+
+
+def keys_of(calls: Sequence[tuple[object, ...]]) -> Iterable[bytes]:
+    """Return `key_of` for each call. This is much faster if MessagePack has the types of all arguments."""
+    if set(map(type, chain.from_iterable(calls))) <= {str, int, *_NATIVE_TYPES}:
+        # These errors mean a big integer and a string that is not valid Unicode.
+        with suppress(OverflowError, UnicodeEncodeError):
+            return [hashlib.sha256(data).digest()[:KEY_BYTES] for data in map(pack, calls)]
+    return map(key_of, calls)
 
 
 def encode_answer(answer: object, *, is_typed: bool) -> bytes:

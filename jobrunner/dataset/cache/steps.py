@@ -1,7 +1,7 @@
 """The operators of a function with a cache. Rows reach them in the batches of `operators/spreading.py`.
 
-    Send ─► ByKey ──shuffle──► AnswerRange ──shuffle──► ReceiveInOrder ─► DecodeRecords, AddField or AddColumn
-    Send ─► AnswerInPlace ──────────────────────────────────────────────► the same           (before a limit)
+    Send ─► ByCacheKey ──shuffle──► AnswerRange ──shuffle──► ReceiveInOrder ─► DecodeRecords, AddField or AddColumn
+    Send ─► AnswerInPlace ───────────────────────────────────────────────────► the same           (before a limit)
 
 Each task of `AnswerRange` owns a range of keys. So equal arguments meet in one task, which reads only its part of the
 cache. A row's *home* is the place of its sender among all senders, from 0 to 1, and chooses the task that gets it back.
@@ -21,7 +21,7 @@ from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.cache.answers import ANSWER_COLUMN, Answers
 from jobrunner.dataset.cache.arguments import Arguments, has_pickles, sent_records
 from jobrunner.dataset.cache.calls import KEY_COLUMN, CachedApplication
-from jobrunner.dataset.cache.encoding import decode_answer, key_of
+from jobrunner.dataset.cache.encoding import decode_answer, keys_of
 from jobrunner.dataset.cache.files import ALL_PREFIXES
 from jobrunner.dataset.cache.tables import prefixes_of
 from jobrunner.dataset.operators.chain import Operator, slices_of, small_batches
@@ -51,7 +51,7 @@ _LOOKUP_ROWS = 8_192
 
 def _with_keys(batch: pa.RecordBatch, arguments: Arguments) -> pa.RecordBatch:
     # The key of a file takes as long as reading it.
-    keys = list(with_progress(map(key_of, arguments.of_rows(batch)), task().progress))
+    keys = list(with_progress(keys_of(arguments.of_rows(batch)), task().progress))
     columns = {KEY_COLUMN: binary_column(keys), _PREFIX_COLUMN: number_column(prefixes_of(keys).astype(np.int64))}
     # A sort needs the same columns in all batches, also in those whose origin is unknown.
     if PLACE_COLUMN not in batch.schema.names:
@@ -81,7 +81,7 @@ def _sorted_rows(edges: Iterable[StoredBatches], name: str) -> Iterator[pa.Recor
 # --- adding the answers ----------------------------------------------------------------------------------------------
 
 
-class ByKey(Partitioner, frozen=True):
+class ByCacheKey(Partitioner, frozen=True):
     """Partition rows by equal ranges of their keys."""
 
     arguments: Arguments
@@ -132,7 +132,7 @@ class AnswerRange(CachedApplication, frozen=True):
 
 
 def _range_with(prefix: int) -> range:
-    """Return the prefixes that `ByKey` sends to the same task as this one."""
+    """Return the prefixes that `ByCacheKey` sends to the same task as this one."""
     ranges = task().stage_tasks
     number = prefix * ranges // len(ALL_PREFIXES)
     return range(divide_up(number * len(ALL_PREFIXES), ranges), divide_up((number + 1) * len(ALL_PREFIXES), ranges))

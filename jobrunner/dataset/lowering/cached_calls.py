@@ -10,7 +10,7 @@ from jobrunner.dataset.cache.steps import (
     AddField,
     AnswerInPlace,
     AnswerRange,
-    ByKey,
+    ByCacheKey,
     DecodeRecords,
     ReceiveInOrder,
 )
@@ -64,7 +64,9 @@ class CachePlanner(OperationPlanner):
         senders = sending(branches, keeps_places=True, as_records=as_records)
         # The rows return to as many tasks as have sent them, and their answers may be much larger than they are.
         senders = [sender.with_useful_tasks(USEFUL_TASKS_MAX) for sender in senders]
-        parents = self._stages.close_all(senders, ByKey(calls.arguments, len(senders)), replace(node.call, step="keys"))
+        parents = self._stages.close_all(
+            senders, ByCacheKey(calls.arguments, len(senders)), replace(node.call, step="keys")
+        )
 
         by_key = ShuffleOptions(keeps_order=True, is_spread=True, may_coalesce=False)
         calling = Branch(parents=parents, shuffle=by_key, resources=(node.resources,))

@@ -17,7 +17,7 @@ from jobrunner.data.columns.arrow import Float32List
 from jobrunner.data.columns.fields import Float32, MapDict, MarkedArray
 from jobrunner.data.formats.binary.whole_files import new_file
 from jobrunner.data.storage.filesystem import stat_input
-from jobrunner.dataset.cache.encoding import decode_answer, encode_answer, key_of
+from jobrunner.dataset.cache.encoding import decode_answer, encode_answer, key_of, keys_of
 from jobrunner.support.errors import NonRetryableError
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -82,6 +82,12 @@ def test_stored_bytes_never_change():
 def test_different_arguments_have_different_keys():
     calls = [(value,) for value in (*SCALARS, *ARRAYS, *CONTAINERS)] + [("ab", "c"), ("a", "bc"), (1, None), ()]
     assert len(set(map(key_of, calls))) == len(calls)
+
+
+def test_the_key_of_a_call_does_not_depend_on_the_other_calls_of_its_batch():
+    for value in (*SCALARS, *ARRAYS, *CONTAINERS):
+        calls = [("a", 1), (value,), (None, value)]
+        assert list(keys_of(calls)) == list(map(key_of, calls))
 
 
 def random_value(choices, depth):
