@@ -48,7 +48,7 @@ class RunReport(Value, frozen=True, kw_only=True):
         rows_deleted: The rows that a merge deleted.
         rows_rejected: The bad records that were skipped or kept aside.
         cache_hits: The rows for which a function with `cache=` was not called in this run, because the cache had the
-            answer or another row had the same arguments. A job's status has it only if the job has used a cache.
+            answer or another row had the same arguments.
         cache_calls: The rows for which such a function was called, however often it was retried. After a lost task,
             the rows that it had paid for count as hits.
     """
@@ -63,7 +63,7 @@ class RunReport(Value, frozen=True, kw_only=True):
     rows_updated: int | None = 0
     rows_deleted: int | None = 0
     rows_rejected: int | None = 0
-    # Only `with_cache_counts` sets these, so they are never in the masters' log, which earlier releases must read.
+    # Only `with_cache_counts` sets these.
     cache_hits: int | msgspec.UnsetType = msgspec.UNSET
     cache_calls: int | msgspec.UnsetType = msgspec.UNSET
 
@@ -72,10 +72,8 @@ class RunReport(Value, frozen=True, kw_only=True):
         return msgspec.json.encode(self).decode()
 
 
-def with_cache_counts(report: RunReport, counters: Mapping[str, int], *, always: bool = False) -> RunReport:
-    """Add the counts of a run that has used a cache, or `always`. Earlier clients refuse a report that has them."""
-    if not always and counters.keys().isdisjoint([CACHE_HITS, CACHE_CALLS]):
-        return report
+def with_cache_counts(report: RunReport, counters: Mapping[str, int]) -> RunReport:
+    """Complete a report for the user. The result must not be sent or stored, because earlier releases refuse it."""
     return replace(report, cache_hits=counters.get(CACHE_HITS, 0), cache_calls=counters.get(CACHE_CALLS, 0))
 
 

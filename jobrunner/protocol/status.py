@@ -15,7 +15,7 @@ from typing import Literal
 import msgspec
 
 from jobrunner.protocol.client import Edge, GetCluster, JobError, JobState, OutputTotals, StageSpec, SubmitJob
-from jobrunner.protocol.run_report import RunReport
+from jobrunner.protocol.run_report import RunReport, with_cache_counts
 from jobrunner.protocol.tally import JobNotes, JobTally, PhaseTotals
 from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
@@ -44,6 +44,8 @@ def public_form(value: object) -> object:
 
 
 def public_fields(message: Message) -> dict[str, object]:
+    if isinstance(message, JobStatus) and message.report:
+        message = msgspec.structs.replace(message, report=with_cache_counts(message.report, message.counters))
     values = map(public_form, msgspec.structs.astuple(message))
     return dict(zip(message.__struct_encode_fields__, values, strict=True))
 

@@ -13,7 +13,7 @@ from jobrunner.client.launch.progress_lines import format_age, stage_text, waiti
 from jobrunner.protocol.advice import SKEW_FACTOR
 from jobrunner.protocol.client import Edge, EdgeKind, JobError
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
-from jobrunner.protocol.run_report import RunReport, describe_no_op_run
+from jobrunner.protocol.run_report import RunReport, describe_no_op_run, with_cache_counts
 from jobrunner.protocol.status import (
     ClusterHistory,
     ClusterInfo,
@@ -173,7 +173,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     lines += _statistics_lines(status)
 
     if status.report:
-        lines.append(f"report     {_report_text(status.report)}")
+        lines.append(f"report     {_report_text(with_cache_counts(status.report, status.counters))}")
     lines += [f"advice     {advice}" for advice in status.advice]
     if status.error:
         lines.append(f"error      {error_line(status.error)}")

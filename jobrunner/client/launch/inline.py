@@ -43,7 +43,7 @@ from jobrunner.engine.shipping.packing.pickling import shipped_functions
 from jobrunner.engine.shipping.variables import resolve_env, stored_env, temporary_variables
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
-from jobrunner.protocol.run_report import RunOutcome, RunReport, with_cache_counts
+from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.secret_masking import mask_text, mask_values, secret_values
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
@@ -353,5 +353,4 @@ def _status(built: BuiltJob, local: LocalTasks, outcome: RunReport | JobError) -
     files = []
     if outcome.outcome is RunOutcome.COMMITTED:
         files = [file for result in local.sealed.values() for file in result.files]
-    report = with_cache_counts(outcome, status.counters)
-    return msgspec.structs.replace(status, report=report, written=add_output_files(OutputTotals(), files))
+    return msgspec.structs.replace(status, report=outcome, written=add_output_files(OutputTotals(), files))

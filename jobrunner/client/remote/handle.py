@@ -118,7 +118,7 @@ class JobResult:
     def report(self) -> RunReport:
         """The rows that the job has read and written, the table's version, and whether this run has committed."""
         assert self.status.report is not None
-        return with_cache_counts(self.status.report, self.status.counters, always=True)
+        return with_cache_counts(self.status.report, self.status.counters)
 
     @property
     def counters(self) -> dict[str, int]:

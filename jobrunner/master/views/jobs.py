@@ -22,7 +22,7 @@ from jobrunner.protocol import client as client_protocol
 from jobrunner.protocol.advice import advise, has_large_partition
 from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
 from jobrunner.protocol.rpc.channel import PAGE_BYTES
-from jobrunner.protocol.run_report import RunOutcome, make_report, with_cache_counts
+from jobrunner.protocol.run_report import RunOutcome, make_report
 from jobrunner.protocol.status import (
     HeavyKey,
     JobList,
@@ -170,7 +170,6 @@ def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
         report = make_report(
             submit.job, submit.key, submit.output, job.tally.counters, rows_written=job.written.records
         )
-    report = with_cache_counts(report, job.tally.counters)
     if report.outcome is not RunOutcome.COMMITTED:
         # The job's files were discarded.
         return replace(status, report=report, written=client_protocol.OutputTotals())

@@ -16,9 +16,11 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.cli.output.formatting import status_text
 from jobrunner.dataset.cache import steps
 from jobrunner.dataset.cache.encoding import encode_answer, key_of
 from jobrunner.dataset.cache.store import Store
+from jobrunner.protocol.status import public_form
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.ids import new_job_id
 from tests.support.jobs.paid import ask, paid, pay
@@ -84,8 +86,11 @@ def test_rows_beyond_the_buffer_and_one_lookup_get_their_answers():
 
 def test_report_counts_hits_and_calls():
     first = answered(csv_file().filter(jr.col("id") < 15)).write_parquet("first", **INLINE).report
-    second = answered(csv_file()).write_parquet("second", **INLINE).report
+    result = answered(csv_file()).write_parquet("second", **INLINE)
+    second = result.report
     assert (first.cache_hits, first.cache_calls, second.cache_hits, second.cache_calls) == (0, 15, 55, 5)
+    assert public_form(result.status)["report"] == second
+    assert "cache: 55 hits, 5 calls" in status_text(result.status)
     assert csv_file().write_parquet("third", **INLINE).report.cache_calls == 0
 
 

@@ -52,6 +52,8 @@ def test_repeat_has_the_original_report_even_without_its_input(caplog: pytest.Lo
         "rows_updated": 0,
         "rows_deleted": 0,
         "rows_rejected": 1,
+        "cache_hits": 0,
+        "cache_calls": 0,
     }
     Path("in.txt").unlink()
     caplog.clear()
