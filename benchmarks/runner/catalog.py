@@ -14,6 +14,7 @@ MODULES = {
     "parsed": "benchmarks.jobs.parsed",
     "extraction": "benchmarks.jobs.extraction",
     "slow-calls": "benchmarks.jobs.slow_calls",
+    "paid-calls": "benchmarks.jobs.paid_calls",
     "inference": "benchmarks.jobs.inference",
     "streaming": "benchmarks.jobs.streaming",
     "mrjob": "benchmarks.jobs.mrjob_script",

@@ -15,6 +15,8 @@ _PANDAS = (*_ARROW, PANDAS)
 _MAVEN = ("java", "javac", "mvn")
 
 PLAIN_PYTHON = Peer(packages=_ARROW)
+DISKCACHE = Peer(packages=("diskcache==5.6.3", *_ARROW))
+JOBLIB = Peer(packages=("joblib==1.6.0", *_ARROW))
 DUCKDB = Peer(packages=("duckdb==2.0.1", *_ARROW))
 POLARS = Peer(packages=("polars==2.2.0",))
 DELTALAKE = Peer(packages=("deltalake==1.8.0", *_ARROW))
