@@ -1,7 +1,9 @@
 """What only the source text of functions tells: hashes that survive a new Python, and the files that they write."""
 
 import ast
+import inspect
 from collections.abc import Iterable, Iterator
+from dataclasses import MISSING, Field
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -30,13 +32,39 @@ class _PortableWalk(StageWalk):
 
     def _add_value(self, value: Any, place: tuple[str | int, str]) -> None:
         # Each Python generates the methods of a dataclass or a named tuple in its own way. An int identifies a class.
-        is_method = isinstance(place[0], int) and isinstance(value, FunctionType)
-        file = value.__code__.co_filename if is_method else ""
-        if not (file == "<string>" or is_installed(file)):
+        if not (isinstance(place[0], int) and _is_generated(value)):
             super()._add_value(value, place)
+
+    def _internals(self, cls: type) -> dict[str, Any]:
+        internals = super()._internals(cls)
+        internals.pop("__classdictcell__", None)
+        if fields := internals.get("__dataclass_fields__"):
+            internals["__dataclass_fields__"] = list(map(_plain_field, fields.values()))
+        return internals
+
+    def _represent(self, value: Any) -> Any:
+        # The metadata of a dataclass's field has another class since Python 3.15.
+        if type(value).__name__ in ("mappingproxy", "frozendict") and not value:
+            return self._hash("no metadata", [])
+        return super()._represent(value)
 
     def _syntax_of(self, statement: ast.stmt) -> str:
         return repr(_plain_syntax(statement))
+
+
+def _is_generated(attribute: object) -> bool:
+    """Return whether an attribute of a class is a method that has none of the user's code, even under a decorator."""
+    if not isinstance(attribute, FunctionType | staticmethod | classmethod):
+        return False
+    function = inspect.unwrap(attribute)  # type: ignore[arg-type]
+    file = function.__code__.co_filename if isinstance(function, FunctionType) else ""
+    return file == "<string>" or is_installed(file)
+
+
+def _plain_field(field: Field[object]) -> list[object]:
+    """Return the options of a dataclass's field, without the object that stands for a missing one."""
+    defaults = [[] if value is MISSING else [value] for value in (field.default, field.default_factory)]
+    return [field.name, defaults, field.init, field.repr, field.compare, field.kw_only is True]
 
 
 def _definitions(code: CodeType, files: ProgramFiles) -> list[ast.AST]:

@@ -162,10 +162,16 @@ def test_other_python_stops_only_changed_source(filled):
         return json.dumps(entry | {"python": "3.9", "parts": dict.fromkeys(entry["parts"], "other bytecode")})
 
     rewrite_entry(filled, of_other_python)
+    for old, new, name in [
+        ("'Hi'", "'Hello'", "wording.greeting"),
+        ("template: str", "template: str = dataclasses.field(default_factory=str)", "class flow.Ask"),
+    ]:
+        filled.edit(old, new)
+        assert f"Changed: {name}." in refusal(filled)
+        filled.edit(new, old)
+
     filled.edit("def setting", "# A comment.\n\ndef setting")
     assert run(filled) == 0
-    filled.edit("'Hi'", "'Hello'")
-    assert "Changed: wording.greeting." in refusal(filled)
 
 
 @pytest.mark.parametrize(
