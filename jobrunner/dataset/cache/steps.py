@@ -1,7 +1,7 @@
 """The operators of a function with a cache. Rows reach them in the batches of `operators/spreading.py`.
 
     Send ─► ByCacheKey ──shuffle──► AnswerRange ──shuffle──► ReceiveInOrder ─► DecodeRecords, AddField or AddColumn
-    Send ─► AnswerInPlace ───────────────────────────────────────────────────► the same           (before a limit)
+    Send ─► AnswerInPlace ────────────────────────────────────────────────► the same, before a limit
 
 Each task of `AnswerRange` owns a range of keys. So equal arguments meet in one task, which reads only its part of the
 cache. A row's *home* is the place of its sender among all senders, from 0 to 1, and chooses the task that gets it back.
@@ -26,7 +26,7 @@ from jobrunner.dataset.cache.files import ALL_PREFIXES
 from jobrunner.dataset.cache.tables import prefixes_of
 from jobrunner.dataset.operators.chain import Operator, slices_of, small_batches
 from jobrunner.dataset.operators.origins import derived, mark_of_row, task_cursor, yield_buffered
-from jobrunner.dataset.operators.records.chunks import chunks_of
+from jobrunner.dataset.operators.records.chunks import Chunk
 from jobrunner.dataset.operators.spreading import PLACE_COLUMN, ReceiveBatches, with_sent_origin
 from jobrunner.dataset.operators.tables.batches import GrowingSlices, select_columns, take, with_columns
 from jobrunner.dataset.operators.tables.exchange import SUMMARY_COLUMN, Part, Partitioner, first_position, run_name
@@ -251,12 +251,14 @@ class AddField(Operator, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[object]:
         # A projection follows. If its chunks spanned batches, it would cause calls that a limit does not need.
-        for batch in items:
-            yield from chunks_of(_at_their_places(batch, self._rows(batch)))
+        return map(self._chunk, filter(len, items))
 
-    def _rows(self, batch: pa.RecordBatch) -> Iterator[object]:
-        for row, answer in zip(sent_records(batch), python_values(batch.column(self.name)), strict=True):
+    def _chunk(self, batch: pa.RecordBatch) -> Chunk:
+        rows = sent_records(batch)
+        for row, answer in zip(rows, python_values(batch.column(self.name)), strict=True):
             for name in self.arguments:
                 del row[name]
             row[self.name] = answer
-            yield row
+
+        origin = mark_of_row(batch, 0).source
+        return Chunk(rows, np.arange(len(rows)), lambda row: CursorMark(origin, row, rows[row]), are_dicts=True)
