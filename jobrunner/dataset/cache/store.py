@@ -43,7 +43,7 @@ _MERGES_MAX = 16  # At one time. A later merge takes the rest.
 _RANDOM_BYTES = 8
 
 
-class _FileGoneError(Exception):
+class FileGoneError(Exception):
     """A listed file no longer exists, because a merge has replaced it."""
 
 
@@ -91,7 +91,7 @@ class Store:
                 for file in self.files():
                     if file not in matches and (table := self._matches(file, prefixes)) is not None:
                         matches[file] = table
-            except _FileGoneError:
+            except FileGoneError:
                 continue
 
             table = first_written(list(matches.values()))
@@ -104,7 +104,7 @@ class Store:
         raise StorageFailed(f"cache: the files in {self._shown_url} keep vanishing", url=self._shown_url)
 
     def read(self, file: AnswerFile) -> pa.Table:
-        """Return all rows of a file."""
+        """Return all rows of a file. Raises FileGoneError."""
         with self._open(file) as stream:
             return Footer(stream).read_all(stream)
 
@@ -131,12 +131,12 @@ class Store:
                 with io.BufferedReader(open_input(source), buffer_size=1) as stream:  # type: ignore[type-var]
                     yield stream
             except InputChanged:
-                raise _FileGoneError from None
+                raise FileGoneError from None
             except (OSError, pa.ArrowException) as error:
                 number = getattr(error, "errno", None)
                 # NFS reports ESTALE if another host deletes a file that is open here.
                 if number in (errno.ENOENT, errno.ESTALE):
-                    raise _FileGoneError from None
+                    raise FileGoneError from None
                 # pyarrow raises OSError for a wrong checksum too, but without a number.
                 if number or isinstance(error, MemoryError):
                     raise
@@ -229,7 +229,7 @@ class Store:
                 if not (files := files_to_merge(self.files(), self._owned)):
                     return
                 self._replace(files)
-        except _FileGoneError:
+        except FileGoneError:
             logger.debug("another attempt is merging the files in %s", self._shown_url)
         except StorageFailed as error:
             logger.warning("%s; its files were not merged", error)

@@ -10,9 +10,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from jobrunner.dataset.cache.contents import stored_answers
 
 import jobrunner as jr
+from jobrunner.dataset.cache.contents import stored_answers
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 from tests.support.docs.documentation import ROOT

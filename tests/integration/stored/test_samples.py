@@ -49,6 +49,7 @@ unusable_work = sample_fixture("finished-work", lambda writer: not is_reusable(w
 expensive_results = sample_fixture("expensive-results", has_this_python)
 notations = sample_fixture("notations")
 materialized = sample_fixture("materialized")
+cache = sample_fixture("cache")
 cluster = sample_fixture("cluster")
 
 
@@ -113,6 +114,14 @@ def test_materialized_records_are_reused(materialized):
     done = run_script("rm calls; python lengths.py", materialized)
     assert done.stdout.splitlines() == ["[20, 3000]", "[20, 3000]"]
     assert not Path("calls").exists()
+
+
+def test_cached_answers_are_found_and_guarded(cache):
+    run_script("rm calls; python echoes.py", cache)
+    assert not Path("calls").exists()
+
+    done = run_script("sed -i s/echo:/ECHO:/ echoes.py; python echoes.py", cache, check=False)
+    assert "those of other code" in done.stderr and not Path("calls").exists()
 
 
 def forget_installation(store):

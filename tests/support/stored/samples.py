@@ -81,6 +81,7 @@ SCRIPTS = {
         python sales.py
     """,
     "materialized": "python lengths.py",
+    "cache": "python echoes.py",
 }
 
 
