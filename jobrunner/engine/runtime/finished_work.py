@@ -74,17 +74,19 @@ def run_or_reuse(
     compute: Callable[[], AttemptResult],
     *,
     may_rerun: bool,
+    has_cache: bool = False,
 ) -> AttemptResult:
     """Return a copy of the task's finished work, or else the result of `compute`. Store the result for later reuse.
 
-    `may_rerun` means that the task would run again if a reader found its output missing.
+    `may_rerun` means that the task would run again if a reader found its output missing. With `has_cache`, running
+    it again repeats no call.
 
     Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
     the checkpoint is inaccessible. Raises NonRetryableError if announced work of an expensive function is unusable.
     Errors of the local store are ignored.
     """
     assert plan.resume is not None
-    attempt = _RecordedAttempt(run, plan, progress)
+    attempt = _RecordedAttempt(run, plan, progress, has_cache=has_cache)
     # Pickle classes as the resumed run did.
     order_classes(plan.resume.class_order, plan.resume.memo_class_count)
     try:
@@ -108,7 +110,9 @@ def run_or_reuse(
 class _RecordedAttempt(OutputObserver):
     """An attempt whose result is copied from finished work if possible, and is then recorded."""
 
-    def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
+    def __init__(
+        self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], *, has_cache: bool
+    ) -> None:
         resume = plan.resume
         assert resume is not None
 
@@ -117,6 +121,7 @@ class _RecordedAttempt(OutputObserver):
         self._plan = plan
         self._resume = resume
         self._progress = progress
+        self._may_repeat_calls = has_cache or resume.may_repeat_calls
 
         self._local_stores = run.finished if resume.bytes_max else ()
         self._checkpoint: WorkStore | None = None
@@ -271,7 +276,7 @@ class _RecordedAttempt(OutputObserver):
 
     def _refuse_to_pay_again(self, reason: ReuseError) -> None:
         """Stop the run, and let the next one go on. Otherwise one changed file would cost all finished tasks."""
-        if self._stage.is_expensive and not self._resume.may_repeat_calls and not isinstance(reason, _WorkLost):
+        if self._stage.is_expensive and not self._may_repeat_calls and not isinstance(reason, _WorkLost):
             self.record_failure(records.UnusableWork(self._resume.run))
             raise NonRetryableError(
                 f"resume: cannot reuse finished calls after all, because {reason}. They are kept: undo that change and "

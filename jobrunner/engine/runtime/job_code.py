@@ -96,7 +96,8 @@ class StageCode(msgspec.Struct, frozen=True):
             return self._compute(run, progress, tracker, after_calls, flush)
         try:
             compute = partial(self._compute, run, progress, tracker, after_calls, flush)
-            return run_or_reuse(run, self.plan, progress, compute, may_rerun=tracker is not None)
+            has_cache = bool(traits_of(self.function).with_cache)
+            return run_or_reuse(run, self.plan, progress, compute, may_rerun=tracker is not None, has_cache=has_cache)
         finally:
             # Later tasks cannot inherit what this one has read.
             if not (self.stateful or self.reuse_processes):

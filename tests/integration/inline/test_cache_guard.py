@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from jobrunner.engine.resume import upgrades
 from jobrunner.support.errors import CorruptData, LogTooNew, SpecError
 from tests.support.inline.resumable import Project, project  # noqa: F401 - a fixture
 from tests.support.jobs.paid import paid
@@ -198,3 +199,16 @@ def test_resumed_run_reuses_the_stages_of_a_cache(filled):
     assert (resumed.reused[keys.name], resumed.reused[calls.name]) == (keys.tasks, calls.tasks), resumed.rerun_reasons
     assert len(resumed.records) == LINES + 1
     assert not paid()
+
+
+@pytest.mark.parametrize(("name", "value"), [(upgrades.PYTHON, "3.1.4"), ("package elsewhere", "1")])
+def test_unusable_work_does_not_stop_a_run_whose_answers_are_stored(filled, monkeypatch, name, value):
+    values = upgrades.release_values() | {name: value}
+    filled.edit('return {"answer": answer}', 'raise jr.NonRetryableError("a mistake")')
+    with monkeypatch.context() as patch:
+        patch.setattr(upgrades, "release_values", lambda: values)
+        assert "a mistake" in str(filled.run(params=PARAMS).error)
+
+    filled.edit('raise jr.NonRetryableError("a mistake")', 'return {"answer": answer}')
+    resumed = filled.run(params=PARAMS, resume=True)
+    assert (resumed.error, len(resumed.records), paid()) == (None, LINES, [])

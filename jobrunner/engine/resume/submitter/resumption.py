@@ -30,6 +30,7 @@ from jobrunner.data.storage.urls import (
     refuse_ray_working_directory,
     shown_url,
 )
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import with_splits
 from jobrunner.engine.planner.counts import default_reducers
@@ -333,7 +334,7 @@ class Resumption:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
         env = env_digests(code.env, history.lineage)
-        _refuse_loss_to_upgrade(plan, history, env, ignores_code=self._ignores_code)
+        _refuse_loss_to_upgrade(plan, code.job, history, env, ignores_code=self._ignores_code)
         # -1 marks a removed class.
         if self._ignores_code and -1 in plan.resume.class_order:
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
@@ -441,7 +442,9 @@ def with_reusable(
     return replace(plan, resume=resume, output=output), matches
 
 
-def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", env: dict[str, str], *, ignores_code: bool) -> None:
+def _refuse_loss_to_upgrade(
+    plan: JobPlan, job: JobGraph, history: "History", env: dict[str, str], *, ignores_code: bool
+) -> None:
     """Raise SpecError if paid calls of another release or Python would be repeated. See `upgrades.py`."""
     from jobrunner.engine.resume.matching import code_changes
 
@@ -451,7 +454,8 @@ def _refuse_loss_to_upgrade(plan: JobPlan, history: "History", env: dict[str, st
         raise newer_format(work, found=version, supported=upgrades.FINGERPRINT_VERSION)
 
     run = run_of(plan)
-    paid = list(_paid_tasks_for(run, history))
+    cached = {stage.name for stage in job.stages if traits_of(stage.function).with_cache}
+    paid = [record for record in _paid_tasks_for(run, history) if record.report.attempt.stage not in cached]
     # An earlier run's work has been copied or replaced since.
     last_run = max((record.run for record in paid), default="")
     stages_by_environment = defaultdict[str, set[str]](set)
