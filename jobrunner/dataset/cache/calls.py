@@ -21,7 +21,7 @@ from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.dataset.cache.arguments import Arguments
 from jobrunner.dataset.cache.encoding import encode_answer
 from jobrunner.dataset.cache.options import CacheOptions
-from jobrunner.dataset.cache.reads import FileRule, WatchedCall
+from jobrunner.dataset.cache.reads import FileRule, WatchedCall, start_watching
 from jobrunner.dataset.cache.store import Store
 from jobrunner.dataset.expressions.frames import check_row_order, values_in
 from jobrunner.dataset.operators.chain import Application
@@ -124,16 +124,18 @@ def _rows_in(batch: TracedBatch) -> int:
 def _prepare(cache: CacheOptions, function: object) -> UserFunction:
     """Prepare a function to take a tuple of arguments, and to return a list of encoded answers."""
     rule = None if cache.covered is None else FileRule(cache.covered)
-    with _watched(rule, arguments=()):
+    variables = None if cache.variables is None else frozenset(cache.variables)
+    start_watching()
+    with _watched(rule, variables, arguments=()):
         prepared = prepare_callable(function, "map")
 
     def call(arguments: tuple[object, ...]) -> list[bytes]:
-        with _watched(rule, arguments):
+        with _watched(rule, variables, arguments):
             result = prepared.call(*arguments)
         return _encoded(result, cache)
 
     async def call_async(arguments: tuple[object, ...]) -> list[bytes]:
-        with _watched(rule, arguments):
+        with _watched(rule, variables, arguments):
             result = await prepared.call(*arguments)
         return _encoded(result, cache)
 
@@ -141,9 +143,9 @@ def _prepare(cache: CacheOptions, function: object) -> UserFunction:
 
 
 @contextmanager
-def _watched(rule: FileRule | None, arguments: tuple[object, ...]) -> Iterator[None]:
+def _watched(rule: FileRule | None, variables: frozenset[str] | None, arguments: tuple[object, ...]) -> Iterator[None]:
     """Raise NonRetryableError if the block needs more than the arguments, or has an effect that hits would lack."""
-    call = WatchedCall(UnknownSplit(files=0), deque(), rule, arguments)
+    call = WatchedCall(UnknownSplit(files=0), deque(), rule, arguments, variables)
     token = current_call.set(call)
     try:
         yield
@@ -157,8 +159,13 @@ def _watched(rule: FileRule | None, arguments: tuple[object, ...]) -> Iterator[N
     if call.forbidden_file:
         raise NonRetryableError(
             f"cache: the function reads {call.forbidden_file}, and would keep its answers after that file has changed. "
-            "Take the file from read_files(), which makes its content part of the key, or name it in depends_on=[...]. "
+            "Name it in depends_on=[...], or take it from read_files(), which makes its content part of the key. "
             "If no answer depends on it, pass depends_on=[]"
+        )
+    if name := call.forbidden_variable:
+        raise NonRetryableError(
+            f"cache: the function looks up the environment variable {name} by a computed name, and would keep its "
+            f'answers after a change. Pass env=["{name}"], or env={{"{name}": None}} if it should be absent'
         )
 
 

@@ -17,7 +17,7 @@ from jobrunner.dataset.cache.options import CacheOptions, CoveredFiles
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.program.portable import portable_reach, written_strings
+from jobrunner.engine.program.portable import movable_reach, portable_reach, written_strings
 from jobrunner.engine.program.reach import Reach, reach_of
 from jobrunner.engine.program.stage_reach import Program, StageReach
 from jobrunner.engine.program.variables import environment_variables_in
@@ -34,6 +34,7 @@ from jobrunner.protocol.secret_masking import credentials_in, is_credential
 
 logger = logging.getLogger(__name__)
 
+_VARIABLE_CHARS_MAX = 200  # A longer string is no name of a variable.
 _SEARCHED_BYTES_MAX = 1 << 16  # A larger file is not searched for credentials.
 
 
@@ -43,6 +44,7 @@ class Code(msgspec.Struct, frozen=True):
     parts: dict[str, str]
     portable_parts: dict[str, str]  # The same with source text for bytecode, which each version of Python changes.
     covered: CoveredFiles | None
+    variables: tuple[str, ...]  # The environment variables that are compared.
 
 
 def code_of(function: object, cache: CacheOptions, request: JobRequest) -> Code:
@@ -59,8 +61,8 @@ def code_of(function: object, cache: CacheOptions, request: JobRequest) -> Code:
     snapshot = reach_of(function, graph.module, local_files)
     imported = [name for name in sorted(snapshot.used) if snapshot.modules[name].is_importable]
     program = Program(snapshot, find_modules(imported, snapshot.codes, imported).local, local_files, ignored)
-    roots = {f"function {short_name(function)}": function}
-    reach = program.reach_of(roots, frozenset())
+    role = f"function {short_name(function)}"
+    reach = program.reach_of({role: function}, frozenset())
     for reason in reuse_blockers_of(reach):
         logger.warning("cache: a change may go unnoticed, because %s", reason)
 
@@ -68,22 +70,29 @@ def code_of(function: object, cache: CacheOptions, request: JobRequest) -> Code:
     # A parameter may name a file.
     texts |= {params[name] for name in params.keys() & texts}
     files = _named_files(snapshot, texts - written_strings(snapshot.functions, local_files))
-    values = _named_values(snapshot, reach, texts, env=env, params=params)
+    named = env.keys() | environment_variables_in(snapshot.functions, reach.names, texts)
+    variables = tuple(sorted(name for name in named if len(name) <= _VARIABLE_CHARS_MAX))
+    values = _named_values(variables, reach, texts, env=env, params=params)
 
     others = {name: _hash(ascii(value).encode(), ignored) for name, value in values.items()}
     others |= _file_parts(files, graph, ignored) | dependency_versions(graph) | setting_parts(reach)
     if cache.batch_format:
         others["batch_format"] = cache.batch_format
-    portable = code_parts(portable_reach(program, roots))
-    return Code(code_parts(reach) | others, portable | others, _covered(files, graph))
+    parts = code_parts(movable_reach(program, role, function)) | others
+    portable_parts = code_parts(portable_reach(program, role, function)) | others
+    return Code(parts, portable_parts, _covered(files, graph), variables)
 
 
 def _named_values(
-    snapshot: Reach, reach: StageReach, texts: set[str], *, env: Mapping[str, str | None], params: Mapping[str, str]
+    names: Sequence[str],
+    reach: StageReach,
+    texts: set[str],
+    *,
+    env: Mapping[str, str | None],
+    params: Mapping[str, str],
 ) -> dict[str, object]:
-    """Return the variables of `env=`, and the variables, parameters and arguments that the code may read."""
+    """Return the values of these variables, and the parameters and arguments that the code may read."""
     variables = {**os.environ, **env}
-    names = env.keys() | environment_variables_in(snapshot.functions, reach.names, texts)
     values: dict[str, object] = {}
     for name in names:
         value = variables.get(name)

@@ -63,7 +63,8 @@ def with_guarded_caches(request: JobRequest, output_url: str) -> JobRequest:
             name = _choose_directory(step.cache, codes[url])
         delete_old_notes(url)
         # `resume` compares the operator, and must not mind whether an edit is still being accepted.
-        cache = replace(step.cache, keep_answers=False, directory=f"{url}/{name}", covered=codes[url].covered)
+        cache = replace(step.cache, keep_answers=False, directory=f"{url}/{name}")
+        cache = replace(cache, covered=codes[url].covered, variables=codes[url].variables)
         guarded[id(step)] = replace(step, cache=cache)
 
     stages = tuple(_with_operators(stage, guarded) for stage in request.graph.stages)
@@ -144,6 +145,8 @@ def _changes(entry: CodeEntry, code: Code) -> list[str]:
 
 
 def _changed_error(url: str, changes: Sequence[str], own_id: str) -> SpecError:
+    # The function's own module has this name, whatever it is called.
+    changes = [name.replace("__main__.", "").replace("__main__", "its module") for name in changes]
     return SpecError(
         f"cache: the answers in {shown_url(url)} are those of other code. Changed: "
         f"{first_few(changes, _SHOWN_PARTS_MAX)}. For new answers, name a new cache. "

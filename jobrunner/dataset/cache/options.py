@@ -27,6 +27,7 @@ class CacheOptions(msgspec.Struct, frozen=True):
     # The guard sets these for each run.
     directory: str = ""  # The URL of this code's answers.
     covered: CoveredFiles | None = None  # None if a call may read any file.
+    variables: tuple[str, ...] | None = None  # The environment variables that a call may look up. None means all.
 
 
 def read_cache_options(cache: object, keep_answers: object, function: object, *, is_typed: bool) -> CacheOptions | None:

@@ -1,7 +1,7 @@
-"""Notices that a call reads a file that neither its key nor the guard covers. Its answer would outlive an edit.
+"""Notices that a call reads a file or a variable that neither its key nor the guard covers, and so may go stale.
 
-Libraries read their certificates and settings in passing. So a read counts only if the user's own code makes it, or if
-the path is one of the call's arguments. Native code raises no audit event, and goes unnoticed.
+Libraries read their certificates and settings in passing. So a library's read counts only for a file of the project, or
+for a path among the call's arguments. Native code raises no audit event, and goes unnoticed.
 """
 
 import os
@@ -18,8 +18,10 @@ from jobrunner.dataset.cache.options import CoveredFiles
 from jobrunner.engine.functions.context import CallContext, current_call, shipped_files
 from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.resume.submitter.file_digests import file_digest
+from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.resume.task.opened_files import callers, is_library
 from jobrunner.engine.shipping.loading import audit
+from jobrunner.protocol.secret_masking import is_credential
 from jobrunner.support.system import portability
 
 # These modules of the standard library open a file on behalf of their caller.
@@ -37,13 +39,13 @@ class FileRule:
     def __init__(self, covered: CoveredFiles) -> None:
         self._covered = covered
         self._started_ns = time.time_ns() - _FILE_CLOCK_LAG_NS
-        _start_listening()
 
     def forbids(self, path: str, arguments: tuple[object, ...]) -> bool:
         """Return whether the read that is being audited would make an answer depend on a file. Raises OSError."""
         values = list(_leaves(arguments))
         reader = next((file for file in callers() if not _OPENER.search(file)), "")
-        if is_library(reader) and path not in (value for value in values if type(value) is str):
+        is_argument = path in (value for value in values if type(value) is str)
+        if is_library(reader) and not is_argument and not _is_data_of_project(path):
             return False
 
         real = os.path.realpath(path)
@@ -65,17 +67,47 @@ class FileRule:
         return not any(str(place) == pattern or place.full_match(pattern) for pattern in patterns for place in places)
 
 
+def _is_data_of_project(path: str) -> bool:
+    """Return whether a file lies below the working directory or the calling code, and is neither hidden nor code."""
+    if path.endswith((".py", ".pyc")):
+        return False
+    own_file = next((file for file in callers() if not is_library(file)), "")
+    directories = {os.getcwd(), os.path.dirname(os.path.abspath(own_file))}
+    if os.path.isabs(path):
+        # These hold the files of all programs.
+        directories -= {os.sep, os.path.expanduser("~")}
+
+    file = PurePath(os.path.abspath(path))
+    inner_paths = (file.relative_to(directory) for directory in directories if file.is_relative_to(directory))
+    return any(not any(name.startswith(".") for name in inner.parts) for inner in inner_paths)
+
+
 class WatchedCall(CallContext):
     """The context of one call, or of the setup, of a function with a cache."""
 
     rule: FileRule | None = None
     arguments: tuple[object, ...] = ()
-    forbidden_file: str = ""  # An error in the audit hook could be caught by the function.
+    variables: frozenset[str] | None = None  # Those that it may look up. None means all.
+    # An error in a hook could be caught by the function.
+    forbidden_file: str = ""
+    forbidden_variable: str = ""
 
 
 @cache
-def _start_listening() -> None:
+def start_watching() -> None:
     audit.listen(["open", "sqlite3.connect"], _note_read)
+    variable_lookups.listen(_note_lookup)
+
+
+def _note_lookup(name: str) -> None:
+    call = current_call.get()
+    if not isinstance(call, WatchedCall) or call.variables is None or name in call.variables:
+        return
+    # This lookup must not be noted again.
+    token = current_call.set(None)
+    if not is_credential(name, os.environ.get(name)):
+        call.forbidden_variable = name
+    current_call.reset(token)
 
 
 def _note_read(event: str, event_arguments: tuple[Any, ...]) -> None:

@@ -173,9 +173,9 @@ class Fingerprinter:
         if issubclass(cls, type):
             if id(value) in self.class_numbers and not self._classes_by_name:
                 return "class", self.class_numbers[id(value)]
-            return "class", f"{_without_main_alias(value.__module__)}.{value.__qualname__}"
+            return "class", f"{self._module_name(value.__module__)}.{value.__qualname__}"
         if issubclass(cls, ModuleType):
-            return "module", _without_main_alias(value.__name__)
+            return "module", self._module_name(value.__name__)
 
         if cls is FunctionType:
             return self._represent_function(value)
@@ -197,11 +197,15 @@ class Fingerprinter:
             return "generator", name
         return self._represent_instance(value)
 
+    def _module_name(self, name: str | None) -> str | None:
+        """Return the name by which a module counts. Workers import the submitting script as MAIN_ALIAS."""
+        return "__main__" if name == MAIN_ALIAS else name
+
     def _represent_function(self, function: FunctionType) -> Any:
         if self.is_library_object(function):
             return "function", function.__module__, function.__qualname__
         parts: list[object] = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
-        parts += [vars(function), _without_main_alias(function.__globals__.get("__name__"))]
+        parts += [vars(function), self._module_name(function.__globals__.get("__name__"))]
         if module_of_globals(function) is None:
             # Created by exec, so its globals are pickled with it.
             parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
@@ -258,7 +262,7 @@ class Fingerprinter:
             attributes = None
             if self.is_job_module(module):
                 attributes = alias_value(value) if is_type_alias(value) else getattr(value, "__dict__", None)
-            return [_without_main_alias(module), reduced, attributes]
+            return [self._module_name(module), reduced, attributes]
         return pickled_parts(reduced)
 
 
@@ -294,9 +298,3 @@ def alias_value(alias: Any) -> object:
     except NameError:
         # It uses a name that exists only under TYPE_CHECKING.
         return Any
-
-
-def _without_main_alias(module: str | None) -> str | None:
-    if module == MAIN_ALIAS:  # The name under which workers import the submitting script.
-        return "__main__"
-    return module

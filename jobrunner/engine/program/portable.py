@@ -1,9 +1,10 @@
-"""What only the source text of functions tells: hashes that survive a new Python, and the files that they write."""
+"""Hashes of functions that survive another checkout or a new Python, and the files that their source text writes."""
 
 import ast
 import inspect
+import os
 from collections.abc import Iterable, Iterator
-from dataclasses import MISSING, Field
+from dataclasses import MISSING, Field, is_dataclass
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -11,18 +12,57 @@ from jobrunner.engine.program.effects import is_write_mode, strings_in
 from jobrunner.engine.program.modules import is_installed
 from jobrunner.engine.program.sources import ProgramFiles, called_name, syntax_tree
 from jobrunner.engine.program.stage_reach import Program, StageReach, StageWalk
+from jobrunner.engine.program.variables import own_functions
 from jobrunner.support.annotations import annotations_of
 
 # These methods of a path write to it.
 _WRITING_METHODS = frozenset({"write_text", "write_bytes", "touch"})
 
 
-def portable_reach(program: Program, functions: dict[str, Any]) -> StageReach:
-    """Like `Program.reach_of`, but hash the syntax of each function that has source text, in place of its bytecode."""
-    return _PortableWalk(program, functions, frozenset()).result()
+def movable_reach(program: Program, role: str, function: object) -> StageReach:
+    """Like `Program.reach_of`, but ignore the name and the directory of the function's module.
+
+    They differ between `python job.py` and `jobrunner run job.py`, and between the checkouts of colleagues.
+    """
+    return _MovableWalk(program, role, function).result()
 
 
-class _PortableWalk(StageWalk):
+def portable_reach(program: Program, role: str, function: object) -> StageReach:
+    """Like `movable_reach`, but hash the syntax of each function that has source text, in place of its bytecode."""
+    return _PortableWalk(program, role, function).result()
+
+
+class _MovableWalk(StageWalk):
+    def __init__(self, program: Program, role: str, function: object) -> None:
+        namespace = next((own.__globals__ for own in own_functions(function)), {})
+        # If a script is reached too, two modules would have one name, and their variables could hide each other.
+        self._own_module = None if "__main__" in program.reach.modules else namespace.get("__name__")
+        directory = os.path.dirname(namespace.get("__file__") or "")
+        self._own_directory = directory if os.path.isabs(directory) and directory != os.sep else None
+        super().__init__(program, {role: function}, frozenset())
+
+    def _module_name(self, name: str | None) -> str | None:
+        return "__main__" if name and name == self._own_module else super()._module_name(name)
+
+    def _represent(self, value: Any) -> Any:
+        return super()._represent(self._without_directory(value))
+
+    def _hash(self, name: str, parts: Any) -> tuple[bytes]:
+        return super()._hash(name, type(parts)(map(self._without_directory, parts)))
+
+    def _without_directory(self, value: Any) -> Any:
+        return value.replace(self._own_directory, "\0") if type(value) is str and self._own_directory else value
+
+    def _internals(self, cls: type) -> dict[str, Any]:
+        internals = super()._internals(cls) | {"__module__": self._module_name(cls.__module__)}
+        internals.pop("__classdictcell__", None)
+        # A dataclass without a docstring gets its signature as one, which names the modules of its fields' types.
+        if is_dataclass(cls) and str(cls.__doc__).startswith(f"{cls.__name__}("):
+            internals.pop("__doc__", None)
+        return internals
+
+
+class _PortableWalk(_MovableWalk):
     def _represent_function(self, function: FunctionType) -> Any:
         definitions = [] if self.is_library_object(function) else _definitions(function.__code__, self._files)
         if not definitions or self._is_ours(function):
@@ -37,7 +77,6 @@ class _PortableWalk(StageWalk):
 
     def _internals(self, cls: type) -> dict[str, Any]:
         internals = super()._internals(cls)
-        internals.pop("__classdictcell__", None)
         if fields := internals.get("__dataclass_fields__"):
             internals["__dataclass_fields__"] = list(map(_plain_field, fields.values()))
         return internals

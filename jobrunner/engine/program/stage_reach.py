@@ -373,7 +373,7 @@ class StageWalk(Walk):
 
     def _label(self, cls: type) -> str:
         if id(cls) not in self._labels:
-            name = f"{cls.__module__}.{cls.__qualname__}"
+            name = f"{self._module_name(cls.__module__)}.{cls.__qualname__}"
             duplicates = sum(label.rstrip("'") == name for label in self._labels.values())
             self._labels[id(cls)] = name + "'" * duplicates
         return self._labels[id(cls)]
@@ -383,7 +383,7 @@ class StageWalk(Walk):
         if isinstance(owner, int):
             return f"{self._label(self.classes[owner])}.{name}"
         if owner:
-            return f"{owner}.{name}"
+            return f"{self._module_name(owner)}.{name}"
         return f"the {name}"
 
     # --- the result ---
@@ -403,7 +403,9 @@ class StageWalk(Walk):
                 incomparable.append(self._name(reached.places[-1]))
 
         statements = {
-            module: [self._syntax_of(each.node) for each in self._job.statements[module] if each in self._included]
+            str(self._module_name(module)): [
+                self._syntax_of(each.node) for each in self._job.statements[module] if each in self._included
+            ]
             for module in dict.fromkeys(self._included.values())
         }
         statement_strings = [

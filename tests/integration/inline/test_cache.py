@@ -10,6 +10,7 @@ import random
 import time
 from pathlib import Path
 
+import jinja2
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -394,6 +395,11 @@ def read_in_a_library(path):
     return len(np.loadtxt(path, dtype=str, ndmin=1))
 
 
+def read_template(name):
+    templates = jinja2.Environment(loader=jinja2.FileSystemLoader("docs"))
+    return templates.get_template(name.lower()).render()
+
+
 def read_compressed(name):
     with gzip.open(f"docs/{name}.gz") as file:
         return file.read()
@@ -424,12 +430,18 @@ def docs():
 @pytest.mark.usefixtures("docs")
 @pytest.mark.parametrize(
     ("function", "argument"),
-    [(read_by_name, "a"), (read_in_a_library, "docs/a"), (read_compressed, "a"), (read_and_hide_errors, "a")],
+    [
+        (read_by_name, "a"),
+        (read_template, "A"),
+        (read_in_a_library, "docs/a"),
+        (read_compressed, "a"),
+        (read_and_hide_errors, "a"),
+    ],
 )
 def test_read_of_an_uncovered_file_fails(function, argument):
     rows = jr.from_items([argument]).map(function, cache="answers", on_error="skip")
     for options in ({}, {"depends_on": [__file__]}):
-        with pytest.raises(TaskError, match=r"reads .*docs/a.*read_files.*depends_on"):
+        with pytest.raises(TaskError, match=r"reads .*docs/a.*depends_on.*read_files"):
             rows.collect(**INLINE, **options)
     assert not list(Path("answers").rglob("*.parquet"))
 
@@ -440,6 +452,25 @@ def test_depends_on_allows_a_read(depends_on):
     assert jr.from_items(["a"]).map(read_by_name, cache="answers").collect(depends_on=depends_on, **INLINE) == [
         "content"
     ]
+
+
+def look_up(suffix):
+    return os.getenv(f"SERVICE_{suffix}")
+
+
+@pytest.mark.parametrize("suffix", ["MODEL", "ABSENT"])
+def test_variable_with_a_computed_name_must_be_in_env(monkeypatch, suffix):
+    monkeypatch.setenv("SERVICE_MODEL", "small")
+    monkeypatch.setenv("SERVICE_API_KEY", "made-up-1111")
+    rows = jr.from_items(["API_KEY", suffix]).map(look_up, cache="answers")
+    name = f"SERVICE_{suffix}"
+    with pytest.raises(TaskError, match=f"variable {name} by a computed name"):
+        rows.collect(**INLINE)
+
+    rows = jr.from_items([suffix]).map(look_up, cache="other answers")
+    assert rows.collect(env={name: "small"}, **INLINE) == ["small"]
+    with pytest.raises(SpecError, match=f"Changed: the environment variable '{name}'"):
+        rows.collect(env={name: "large"}, **INLINE)
 
 
 @pytest.mark.usefixtures("docs")

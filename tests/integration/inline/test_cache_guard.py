@@ -3,6 +3,8 @@
 import json
 import re
 import shutil
+import subprocess
+import sys
 import time
 
 import pytest
@@ -88,9 +90,9 @@ def accept(project: Project, message: str) -> None:
 @pytest.mark.parametrize(
     ("change", "name"),
     [
-        (lambda project, _: project.edit('"brief"', '"long"'), "flow.STYLE"),
+        (lambda project, _: project.edit('"brief"', '"long"'), "STYLE"),
         (lambda project, _: project.edit("'Hi'", "'Hello'"), "wording.greeting"),
-        (lambda project, _: project.edit("{len(HEADERS)} ", "{len(HEADERS)}"), "flow.Ask.__call__"),
+        (lambda project, _: project.edit("{len(HEADERS)} ", "{len(HEADERS)}"), "Ask.__call__"),
         (lambda project, _: project.write("prompt.txt", "Judge"), "the file 'prompt.txt'"),
         (lambda project, _: project.write("ask.j2", "[]"), "the file 'ask.j2'"),
         (lambda project, _: project.write("vocabulary", "a c"), "the file 'vocabulary'"),
@@ -128,7 +130,7 @@ def test_accepted_edit_holds_for_everybody_and_hides_no_later_one(filled):
     assert run(filled) == 0
 
     filled.edit('"short"', '"long"')
-    assert "flow.STYLE" in refusal(filled)
+    assert "STYLE" in refusal(filled)
     for style in ('"short"', '"brief"'):
         filled.write("flow.py", original.replace('"brief"', style))
         assert run(filled) == 0
@@ -139,7 +141,7 @@ def test_guard_is_off_only_while_keep_answers_is_true(filled):
     filled.edit("concurrency=2", "concurrency=2, keep_answers=True")
     assert run(filled) == 0
     filled.edit(", keep_answers=True", "")
-    assert "flow.STYLE" in refusal(filled)
+    assert "STYLE" in refusal(filled)
 
 
 def test_code_without_answers_stops_nobody(filled):
@@ -148,7 +150,7 @@ def test_code_without_answers_stops_nobody(filled):
     filled.edit('"brief"', '"long"')
     assert run(filled) == LINES
     filled.edit('"long"', '"brief"')
-    assert "flow.STYLE" in refusal(filled)
+    assert "STYLE" in refusal(filled)
 
 
 def rewrite_entry(project: Project, change) -> None:
@@ -165,7 +167,7 @@ def test_other_python_stops_only_changed_source(filled):
     rewrite_entry(filled, of_other_python)
     for old, new, name in [
         ("'Hi'", "'Hello'", "wording.greeting"),
-        ("template: str", "template: str = dataclasses.field(default_factory=str)", "class flow.Ask"),
+        ("template: str", "template: str = dataclasses.field(default_factory=str)", "class Ask"),
     ]:
         filled.edit(old, new)
         assert f"Changed: {name}." in refusal(filled)
@@ -212,3 +214,45 @@ def test_unusable_work_does_not_stop_a_run_whose_answers_are_stored(filled, monk
     filled.edit('raise jr.NonRetryableError("a mistake")', 'return {"answer": answer}')
     resumed = filled.run(params=PARAMS, resume=True)
     assert (resumed.error, len(resumed.records), paid()) == (None, LINES, [])
+
+
+MOVED = """
+import dataclasses, enum, os
+from pathlib import Path
+
+import jobrunner as jr
+
+HERE = Path(__file__).resolve().parent
+PROMPT = os.path.join(HERE, "prompt.txt")
+
+class Kind(enum.Enum):
+    SHORT = 1
+
+@dataclasses.dataclass
+class Ask:
+    kind: Kind
+
+    def __call__(self, text):
+        print("paid")
+        return f"{(HERE / 'prompt.txt').read_text()} {open(PROMPT).read()} {self.kind.name} {text}"
+
+def main():
+    print(*jr.from_items(["tea"]).map(Ask(Kind.SHORT), cache="../answers").collect(inline=True))
+
+if __name__ == "__main__":
+    main()
+"""
+
+
+def test_other_checkout_and_import_get_the_answers_of_a_script(tmp_path):
+    def run_in(checkout, prompt, *command):
+        (tmp_path / checkout).mkdir()
+        (tmp_path / checkout / "flow.py").write_text(MOVED)
+        (tmp_path / checkout / "prompt.txt").write_text(prompt)
+        return subprocess.run(
+            [sys.executable, *command], cwd=tmp_path / checkout, capture_output=True, text=True, check=False
+        )
+
+    assert run_in("ann", "Label", "flow.py").stdout == "paid\nLabel Label SHORT tea\n"
+    assert run_in("bob", "Label", "-c", "import flow; flow.main()").stdout == "Label Label SHORT tea\n"
+    assert "Changed: the file 'prompt.txt'." in run_in("eve", "Judge", "flow.py").stderr

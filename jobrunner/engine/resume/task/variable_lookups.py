@@ -25,9 +25,17 @@ _SET_FOR_TASKS = frozenset(
 # Functions such as `os.getenv` and `os.path.expandvars` look up a variable on behalf of their caller.
 _HELPER_FILES = frozenset(helper.__code__.co_filename for helper in (os.getenv, os.path.expandvars, Mapping.get))
 
+_listeners: list[Callable[[str], None]] = []
+
 
 def listen(on_lookup: Callable[[str], None]) -> None:
     """Call `on_lookup` with each name that the user's code looks up from now on, except to copy all variables."""
+    if not _listeners:
+        _install_hooks()
+    _listeners.append(on_lookup)
+
+
+def _install_hooks() -> None:
     environment_class: Any = type(os.environ)
     get_value = environment_class.__getitem__
     iterate = environment_class.__iter__
@@ -44,7 +52,8 @@ def listen(on_lookup: Callable[[str], None]) -> None:
         if caller is not None and (caller.f_code, caller.f_lasti) not in copying_instructions:
             name = os.fsdecode(key)
             if name not in _SET_FOR_TASKS:
-                on_lookup(name)
+                for listener in _listeners:
+                    listener(name)
                 note_lookup(name, is_importing=is_worker_importing())
         return get_value(environment, key)
 
