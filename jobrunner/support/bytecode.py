@@ -119,6 +119,16 @@ def lookups(code: CodeType, names: Set[str], namespace: Mapping[str, object]) ->
                 yield load.argval, _loaded_value(argument, namespace) if argument else None
 
 
+@lru_cache(maxsize=64)
+def names_around(code: CodeType, offset: int) -> set[str]:
+    """Return the globals and attributes on the lines of the expression whose instruction is at `offset`."""
+    first, last, _, _ = next(islice(code.co_positions(), offset // 2, None))
+    lines = range(first or 0, (last or 0) + 1)
+    return {
+        step.argval for step in dis.get_instructions(code) if step.opcode in dis.hasname and step.line_number in lines
+    }
+
+
 @lru_cache(maxsize=1024)
 def passed_words(code: CodeType) -> frozenset[str]:
     """Return the constants that look like names, unless they are only keys or keywords. Ignore nested code."""

@@ -11,12 +11,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import PurePath
+from types import FrameType
 from typing import Any
 
 from jobrunner.data.formats.binary.whole_files import File
 from jobrunner.dataset.cache.options import CoveredFiles
 from jobrunner.engine.functions.context import CallContext, current_call, shipped_files
 from jobrunner.engine.program.modules import is_installed
+from jobrunner.engine.program.variables import is_looking_up_variable
 from jobrunner.engine.resume.submitter.file_digests import file_digest
 from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.resume.task.opened_files import callers, is_library
@@ -99,13 +101,16 @@ def start_watching() -> None:
     variable_lookups.listen(_note_lookup)
 
 
-def _note_lookup(name: str) -> None:
+def _note_lookup(name: str, frame: FrameType) -> None:
     call = current_call.get()
     if not isinstance(call, WatchedCall) or call.variables is None or name in call.variables:
         return
     # This lookup must not be noted again.
     token = current_call.set(None)
-    if not is_credential(name, os.environ.get(name)):
+    value = os.environ.get(name)
+    # Native libraries probe for their options, which looks like a lookup by their caller.
+    is_probe = value is None and not is_looking_up_variable(frame)
+    if not is_probe and not is_credential(name, value):
         call.forbidden_variable = name
     current_call.reset(token)
 

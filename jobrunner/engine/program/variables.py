@@ -9,11 +9,18 @@ from contextlib import suppress
 from functools import cached_property, partial
 from inspect import getattr_static
 from itertools import islice
-from types import FunctionType, MethodType, ModuleType
+from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import cast
 
 from jobrunner.engine.program.modules import is_installed, resolve_global
-from jobrunner.support.bytecode import assigned_variables, global_names, imported_modules, lookups, used_names
+from jobrunner.support.bytecode import (
+    assigned_variables,
+    global_names,
+    imported_modules,
+    lookups,
+    names_around,
+    used_names,
+)
 
 # A function's helpers are sought among this many items of each container, and this many containers in all.
 _ITEMS_MAX = 100
@@ -39,6 +46,11 @@ def environment_variables_in(functions: Iterable[FunctionType], names: Set[str],
         # A helper may take the name as its argument. Shells set the variable "_", which is a common separator.
         variables |= texts - {"_"}
     return variables
+
+
+def is_looking_up_variable(frame: FrameType) -> bool:
+    """Return whether the running expression of a frame names the environment. Native code has no frame of its own."""
+    return not _ENVIRONMENT_READERS.isdisjoint(names_around(frame.f_code, frame.f_lasti))
 
 
 def _is_users(value: object) -> bool:

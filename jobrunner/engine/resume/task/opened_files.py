@@ -502,7 +502,7 @@ observer = ReadObserver()
 @cache
 def _start_listening() -> None:
     audit.listen(_HANDLERS, observer.on_event)
-    variable_lookups.listen(lambda name: observer.on_event("jobrunner.variable", (name,)))
+    variable_lookups.listen(lambda name, _: observer.on_event("jobrunner.variable", (name,)))
 
 
 def _absolute(path: str) -> str:

@@ -25,11 +25,11 @@ _SET_FOR_TASKS = frozenset(
 # Functions such as `os.getenv` and `os.path.expandvars` look up a variable on behalf of their caller.
 _HELPER_FILES = frozenset(helper.__code__.co_filename for helper in (os.getenv, os.path.expandvars, Mapping.get))
 
-_listeners: list[Callable[[str], None]] = []
+_listeners: list[Callable[[str, FrameType], None]] = []
 
 
-def listen(on_lookup: Callable[[str], None]) -> None:
-    """Call `on_lookup` with each name that the user's code looks up from now on, except to copy all variables."""
+def listen(on_lookup: Callable[[str, FrameType], None]) -> None:
+    """Call `on_lookup` with the name and the frame of each lookup by the user's code, except to copy all variables."""
     if not _listeners:
         _install_hooks()
     _listeners.append(on_lookup)
@@ -53,7 +53,7 @@ def _install_hooks() -> None:
             name = os.fsdecode(key)
             if name not in _SET_FOR_TASKS:
                 for listener in _listeners:
-                    listener(name)
+                    listener(name, caller)
                 note_lookup(name, is_importing=is_worker_importing())
         return get_value(environment, key)
 
