@@ -105,6 +105,8 @@ def test_resume_decodes_again_if_the_model_turns_out_to_have_changed(tmp_path: P
         assert submit(cluster, tmp_path).ended(120, cleanup=True).error is not None
         (tmp_path / "log.fail").unlink()
         (tmp_path / "log.weights").write_text("newer")
+        with pytest.raises(jr.TaskError, match="cannot reuse finished calls"):
+            submit(cluster, tmp_path, resume=True).wait(120)
         status = submit(cluster, tmp_path, resume=True).wait(120).status
 
     check_scores(tmp_path / "out")
