@@ -18,6 +18,11 @@ def spelled_as_flags(flags: Mapping[str, str]) -> Iterator[None]:
         _flags.reset(token)
 
 
+def is_in_command() -> bool:
+    """Return whether the caller is one of our commands, rather than a program of the user's."""
+    return _flags.get(None) is not None
+
+
 def option(keyword: str, value: object = None) -> str:
     """Return an option as the caller would write it, such as `mode="overwrite"` or `--mode overwrite`.
 

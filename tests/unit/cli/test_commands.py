@@ -31,6 +31,14 @@ def test_submit_prints_only_job_id(masters: FakeMasters) -> None:
     assert out == f"{job}\n"
 
 
+def test_arguments_of_a_command_do_not_travel(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    arguments = ["submit", "wordcount.py", "in.txt", "--output", "out"]
+    monkeypatch.setattr("sys.argv", ["jobrunner", *arguments])
+    invoke(*arguments)
+    (job,) = (message for message in masters.received if isinstance(message, SubmitJob))
+    assert not decode_plan(masters.blobs[job.plan]).large_blobs
+
+
 def test_submit_forwards_every_argument(masters: FakeMasters) -> None:
     """A dropped argument would only show up as wrong output."""
     invoke(

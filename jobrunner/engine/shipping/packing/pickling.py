@@ -41,6 +41,7 @@ from jobrunner.engine.shipping.packing.snapshot import Snapshot
 from jobrunner.engine.shipping.variables import resolve_env, store_env
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import OpaqueSplit
+from jobrunner.support.spelling import is_in_command
 
 # Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
 _FILES_DIVISOR = 16
@@ -83,7 +84,9 @@ def pack_job(
     refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported, local_files)
     if not is_inline:
         refuse_lost_configuration(snapshot, list(job.user_functions()), local_files)
-        store_arguments(spools)
+        # The arguments of `jobrunner run` mean nothing to a library, and their blob costs a round of replication.
+        if snapshot.reads_arguments or not is_in_command():
+            store_arguments(spools)
 
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules)
