@@ -47,7 +47,8 @@ class CodeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, f
 def with_guarded_caches(request: JobRequest, output_url: str) -> JobRequest:
     """Give each cached function the directory of its answers. Raises SpecError if those are of other code."""
     all_operators = (operator for stage in request.graph.stages for operator in _function_of(stage).operators)
-    steps = [operator for operator in all_operators if isinstance(operator, CachedApplication)]
+    # Before a limit, the stages of all branches share one operator.
+    steps = {id(operator): operator for operator in all_operators if isinstance(operator, CachedApplication)}.values()
 
     codes: dict[str, Code] = {}
     for step in steps:

@@ -28,8 +28,7 @@ class CachePlanner(OperationPlanner):
         assert isinstance(node, CachedNode), node
 
         def add_column(table: TypedBranches) -> TypedBranches:
-            types = {name: data_type for name, data_type in table.types.items() if name not in node.arguments}
-            return TypedBranches(self._compile(node, table.branches), types | {node.result: node.result_type})
+            return TypedBranches(self._compile(node, table.branches), node.with_result(table.types))
 
         return add_column if node.arguments else None
 

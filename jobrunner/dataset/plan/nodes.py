@@ -370,8 +370,12 @@ class CachedNode(MapNode, frozen=True, eq=False, kw_only=True):
         if not self.arguments:
             return super().schema(inputs)
         (schema,) = inputs
-        types = {name: data_type for name, data_type in schema.types.items() if name not in self.arguments}
-        return RowSchema(types | {self.result: self.result_type}, schema.is_open)
+        return RowSchema(self.with_result(schema.types), schema.is_open)
+
+    def with_result(self, types: Mapping[str, pa.DataType | None]) -> dict[str, pa.DataType | None]:
+        """Return the types of the columns after `apply`, given those before it."""
+        others = {name: data_type for name, data_type in types.items() if name not in self.arguments}
+        return others | {self.result: self.result_type}
 
 
 def _store(record: object) -> object:

@@ -74,7 +74,7 @@ def run_or_reuse(
     compute: Callable[[], AttemptResult],
     *,
     may_rerun: bool,
-    has_cache: bool = False,
+    has_cache: bool,
 ) -> AttemptResult:
     """Return a copy of the task's finished work, or else the result of `compute`. Store the result for later reuse.
 
