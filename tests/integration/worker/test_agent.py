@@ -447,8 +447,13 @@ def test_requested_heartbeat_is_sent_immediately(tmp_path: Path, fork_server: Fo
             master.instruct(start)
             await until(reading.exists, "a reduce that has all its input")
             master.instruct(wants_heartbeat=True)
-            await until(lambda: any(held.running for held in master.beats[-1].held), "a heartbeat with the reduce")
-            assert [held.token for held in master.beats[-1].held] == [start.token]
+
+            def running() -> list[int]:
+                return [held.token for held in master.beats[-1].held if held.running]
+
+            # The last regular heartbeat may have left before the map's report, and then lists the map as running.
+            await until(lambda: start.token in running(), "a heartbeat with the reduce")
+            assert running() == [start.token]
 
     asyncio.run(main())
 
