@@ -12,7 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from fractions import Fraction
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -39,7 +40,7 @@ from jobrunner.data.formats.tabular.value_ranges import Bound, KeyRange, array_o
 from jobrunner.data.storage.filesystem import InputChanged, open_input, reading_ahead, stat_input
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.lakehouse.format.equality_deletes import key_sets, matching_positions
+from jobrunner.lakehouse.format.equality_deletes import in_tables, matching_positions
 from jobrunner.lakehouse.format.scan_file import ScanFile
 from jobrunner.lakehouse.format.schemas import FIELD_ID, encode_schema, field_id, map_fields
 from jobrunner.support.errors import BadInput, SpecError
@@ -58,6 +59,7 @@ _DEFAULT_KEY = b"default"
 
 _BATCH_ROWS = 1 << 17
 _KEPT_KEY_BYTES_MAX = 64 << 20
+_FILE_ROWS_MAX = 1 << 40
 
 # The cost of opening a file, which limits the number of small files in a split.
 _OPENING_COST_BYTES = 1 << 16
@@ -236,13 +238,12 @@ def _read(split: _ScanSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
     if split.shard == 0:
         count_skipped_files(context, len(split.scan.files) - len(files))
 
-    # The files of a split tend to have the same delete files.
-    read_keys = _DeletedKeys()
+    deleted_rows = _deleted_rows(files, split)
     with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
             try:
                 with _damage_errors(file.url):
-                    deleted = _deleted_rows(file, split, read_keys)
+                    deleted = next(deleted_rows)
                     for row, batch in _read_file(file, fields, split, hints):
                         yield without_rows(batch, deleted, row)
             except (FileNotFoundError, InputChanged) as error:
@@ -395,16 +396,32 @@ def _open(source: str | InputFile) -> Any:
     return io.BufferedReader(open_input(source))
 
 
-def _deleted_rows(file: ScanFile, split: _ScanSplit, read_keys: _DeletedKeys) -> npt.NDArray[np.int64]:
-    """Return the positions of a file's deleted rows, in ascending order."""
-    deleted = _deleted_positions(file)
-    for deletes in file.equality_deletes:
-        fields = list(SnapshotScan(deletes.encoded_keys, []).stored_schema)
-        batches = (batch for url in deletes.urls for batch in read_keys(url, fields))
-        for keys in key_sets(batches):
-            matches = matching_positions(keys, _read_file(file, fields, split, ScanHints()))
-            deleted = np.unique(np.concatenate([deleted, *matches]))
-    return deleted
+def _deleted_rows(files: Sequence[ScanFile], split: _ScanSplit) -> Iterator[npt.NDArray[np.int64]]:
+    """Yield the positions of each file's deleted rows, in ascending order."""
+    # The files of a split tend to have the same delete files, whose keys are then hashed once for all of them.
+    read_keys = _DeletedKeys()
+    for all_deletes, neighbours in groupby(files, attrgetter("equality_deletes")):
+        files_by_start = {number * _FILE_ROWS_MAX: file for number, file in enumerate(neighbours)}
+        matches = [np.empty(0, np.int64)]
+        for deletes in all_deletes:
+            fields = list(SnapshotScan(deletes.encoded_keys, []).stored_schema)
+            for keys in in_tables(batch for url in deletes.urls for batch in read_keys(url, fields)):
+                matches += matching_positions(keys, _read_numbered(files_by_start, fields, split))
+        matched = np.sort(np.concatenate(matches))
+
+        for start, file in files_by_start.items():
+            first, end = matched.searchsorted([start, start + _FILE_ROWS_MAX])
+            deleted = _deleted_positions(file)
+            yield np.union1d(deleted, matched[first:end] - start) if first < end else deleted
+
+
+def _read_numbered(
+    files_by_start: dict[int, ScanFile], fields: list[pa.Field], split: _ScanSplit
+) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Like `_read_file`, for several files. Each comes with the position that its first row gets."""
+    for start, file in files_by_start.items():
+        with _damage_errors(file.url):
+            yield from ((start + row, batch) for row, batch in _read_file(file, fields, split, ScanHints()))
 
 
 class _DeletedKeys:

@@ -179,3 +179,18 @@ json.dump([[row.asDict() for row in rows] for rows in tables], open("rows.json",
     settings = {name.replace(".lake", ".default"): value for name, value in table_settings(catalog).items()}
     run_spark(TABLES_PYTHON, program, tmp_path, settings)
     assert [lake.read() for lake in lakes] == list(map(in_order, json.loads((tmp_path / "rows.json").read_text())))
+
+
+def test_deleted_keys_are_hashed_once_for_all_batches_and_files(lake, monkeypatch):
+    table = create(lake, pa.schema({"id": pa.int64()}))
+    for first in range(3):
+        table.append(pa.table({"id": range(first, 60, 3)}))
+    delete_keys(table, pa.table({"id": range(0, 60, 4)}))
+    calls = []
+    matching = equality_deletes._matching
+    monkeypatch.setattr(equality_deletes, "_matching", lambda *arguments: calls.append(1) or matching(*arguments))
+    monkeypatch.setattr(scan, "_BATCH_ROWS", 5)
+
+    output = jr.open_output(lake.name, format=lake.format())
+    assert sorted(row["id"] for row in output) == [id for id in range(60) if id % 4]
+    assert len(calls) == 1
