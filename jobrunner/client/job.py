@@ -27,9 +27,9 @@ from jobrunner.engine.graph.limits import (
     read_resource_request,
     read_retry_delay,
 )
+from jobrunner.engine.graph.load import ChosenInput
 from jobrunner.engine.graph.stages import (
     ROLES,
-    IncrementalOptions,
     JobDefinition,
     JobGraph,
     Source,
@@ -375,7 +375,7 @@ class Job(JobDefinition):
                 step = replace(first_step, map=job_input.map)
             source = _source(job_input.urls, job_input.format, step.map)
             if job_input.incremental:
-                source = msgspec.structs.replace(source, incremental=IncrementalOptions(job_input.on_changed))
+                source = msgspec.structs.replace(source, incremental=ChosenInput(job_input.on_changed))
             sources.append(msgspec.structs.replace(source, on_error=job_input.on_error))
         return tuple(sources)
 
@@ -561,7 +561,7 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
     # Only a dataset has a summary, and it may use the options below.
-    if graph.dataset_summary or not isinstance(format, TransactionalFormat):
+    if graph.description.summary or not isinstance(format, TransactionalFormat):
         return
 
     refuse_policy(row_policy_of(format), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")

@@ -9,7 +9,7 @@ which means that the staging directory is deleted or invisible from this host.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, ClassVar
 
@@ -46,7 +46,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     format: PlannedFormat = None
     is_trial: bool = False  # The job has a `limit`, so it reads only the first records of each source.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
-    new_key: tuple[str, ...] = ()  # Columns in which no appended row may equal a row that the table has by then.
+    load_terms: object = None  # See `Load.commit_terms`. Only the committers of tables look into it.
     needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.
     settings: OutputSection = OutputSection()
 
@@ -287,12 +287,3 @@ def mandatory_step(url: str) -> Iterator[None]:
         yield
     except (CommitRefused, SpecError, OSError) as error:
         raise StorageFailed(shown_url(str(error)), url=url) from error
-
-
-def key_conflict(table: object, key: Mapping[str, object]) -> SpecError:
-    """Return the error for an append that violates `OutputRequest.new_key`."""
-    return SpecError(
-        f"{table} has the key {dict(key)!r:.200}, which skip_existing() took for new, so another writer may have added "
-        'it meanwhile; run the job again, or use mode="merge". If there is no other writer, a later step or the '
-        "column's type changes the key: give it its stored value before skip_existing()"
-    )

@@ -70,7 +70,7 @@ def _code_digest(graph: JobGraph) -> str:
     # Functions of installed packages are identified by name. A dataset is identified by a summary of its operations,
     # because the functions that the operations compile to vary with the input.
     function_names = (getattr(function, "__qualname__", type(function).__name__) for function in functions)
-    names = graph.dataset_summary or list(function_names)
+    names = graph.description.summary or list(function_names)
     return _digest([sorted(parts), names])
 
 

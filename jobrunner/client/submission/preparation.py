@@ -17,7 +17,6 @@ import msgspec
 
 from jobrunner.client.submission.input_division import divide_input
 from jobrunner.client.submission.output_check import check_output
-from jobrunner.client.submission.output_choice import checked_as_load
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.requests import urls_of
@@ -56,7 +55,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # Only tables record what they have loaded, and the runner does not import their package.
-_WITH_NEW_FILES = "jobrunner.lakehouse.loads.incremental:with_new_files"
+_PLAN_LOAD = "jobrunner.lakehouse.loads.planning:plan_load"
 
 # Likewise, only datasets have caches.
 _WITH_GUARDED_CACHES = "jobrunner.dataset.cache.guard:with_guarded_caches"
@@ -156,20 +155,16 @@ def prepare(
 
 
 def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
-    """Choose the files of incremental sources, and then compile a dataset."""
-    if request.graph.is_incremental:
-        request = resolve_name(_WITH_NEW_FILES)(request, settings)
-    else:
-        request = msgspec.structs.replace(request, graph=checked_as_load(request, settings))
-    graph = request.graph.compiled(
+    """Let a load choose its input, and then compile a dataset."""
+    graph = request.graph
+    if graph.is_incremental or graph.logical_plan is not None:
+        graph = resolve_name(_PLAN_LOAD)(request, settings)
+    graph = graph.compiled(
         output=request.output,
         settings=settings,
         reducers=request.options["reducers"],
         keeps_sources=bool(request.limit),
     )
-    if request.new_files is not None:
-        new_files = msgspec.structs.replace(request.new_files, types=graph.inferred_types)
-        request = msgspec.structs.replace(request, new_files=new_files)
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(urls_of, graph.sources)))
 
 

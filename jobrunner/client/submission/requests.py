@@ -15,7 +15,8 @@ from jobrunner.data.formats.outputs import TransactionalFormat, with_mode
 from jobrunner.data.formats.source_kinds import urls_or_default
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.engine.graph.stages import IncrementalOptions, JobDefinition, JobGraph, Source, graph_of
+from jobrunner.engine.graph.load import ChosenInput
+from jobrunner.engine.graph.stages import JobDefinition, JobGraph, Source, graph_of
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.protocol.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
@@ -124,9 +125,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
             fix = "pass incremental=True to the inputs that it applies to"
             raise SpecError(f"{option('incremental', True)} is ambiguous for a job with several inputs; {fix}")
         (source,) = graph.sources
-        graph = graph.with_source(
-            msgspec.structs.replace(source, incremental=source.incremental or IncrementalOptions())
-        )
+        graph = graph.with_source(msgspec.structs.replace(source, incremental=source.incremental or ChosenInput()))
     on_changed = options["on_changed"]
     if on_changed is None:
         return graph
@@ -136,7 +135,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
     def change(source: Source) -> Source:
         if source.incremental is None:
             return source
-        return msgspec.structs.replace(source, incremental=IncrementalOptions(on_changed))
+        return msgspec.structs.replace(source, incremental=ChosenInput(on_changed))
 
     return graph.with_sources(change)
 
@@ -163,7 +162,7 @@ def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
 
 def _dataset_name(graph: JobGraph, output: str) -> str:
     """Return a name such as "daily:orders", from the script and the output. Return "" for a `Job`."""
-    if not graph.dataset_summary:
+    if not graph.description.summary:
         return ""
     script = Path(getattr(sys.modules["__main__"], "__file__", None) or "dataset")
     name = script.parent.name if script.stem == "__main__" else script.stem

@@ -50,7 +50,7 @@ def with_work(request: JobRequest, settings: Settings) -> JobRequest:
         return request
 
     # Sets, because the optimizer may read a source several times.
-    selection = set(request.graph.dataset_filters())
+    selection = set(request.graph.description.filters())
     files = set[InputFile]()
     tables: dict[str, int] = {}
     for source in request.graph.sources:

@@ -49,8 +49,11 @@ from jobrunner.dataset.plan.nodes import output_of, provenance_of, reads_of, who
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import local_context
 from jobrunner.engine.functions.traits import FunctionTraits
-from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
+from jobrunner.engine.graph.load import ChosenInput
+from jobrunner.engine.graph.stages import Description, JobGraph, Source, Stage, StageFunctions
+from jobrunner.lakehouse.commit.terms import LoadTerms
 from jobrunner.lakehouse.format.formats import LakehouseFormat
+from jobrunner.lakehouse.loads.load import TableLoad, load_of, new_input
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
@@ -102,15 +105,15 @@ class DeferredPlan:
                 origin=node.origin,
             )
             if node.source.incremental:
-                source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
+                source = replace(source, incremental=ChosenInput(node.source.on_changed))
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
 
         format = output_format(format)
         if self._root is not output_of(self._root) and isinstance(format, LakehouseFormat):
             format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
-        graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(whole), logical_plan=self)
-        graph = replace(graph, dataset_filters=partial(filter_digests, self._root))
+        description = Description(summary=summary(whole), filters=partial(filter_digests, self._root))
+        graph = JobGraph(stages=tuple(stages), outputs=outputs, description=description, logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
     def _with_submitted_sources(self, graph: JobGraph) -> Node:
@@ -122,14 +125,15 @@ class DeferredPlan:
             # The option `input` may have replaced the files of a materialized dataset.
             if source.origin is None:
                 node = replace(node, origin=None, origin_plan=None)
-            return replace(node, source=input, incremental=source.incremental, is_for_checks=source.is_for_checks)
+            return replace(node, source=input, incremental=new_input(source), is_for_checks=source.is_for_checks)
 
         root = with_reads(self._root, change)
-        return _with_recorded_types(root, graph.inferred_types) if graph.inferred_types else root
+        recorded = load_of(graph).inferred_types
+        return _with_recorded_types(root, recorded) if recorded else root
 
     def checked_as_load(
         self, graph: JobGraph, is_output: Callable[[Provenance], bool], *, mode: str, per_run: bool
-    ) -> JobGraph:
+    ) -> TableLoad:
         submitted = self._with_submitted_sources(graph)
         root = whole_plan(submitted)
         output = output_of(root)
@@ -138,7 +142,7 @@ class DeferredPlan:
         # With the mode "error", there is no second run.
         skips = [] if mode == "error" else own_skips
         if not skips and not graph.is_incremental:
-            return graph
+            return TableLoad()
 
         refuse_limits(output)
         refuse_joins(root)
@@ -150,10 +154,9 @@ class DeferredPlan:
             refuse_dependence_on_runs(output, merge_rule_of(graph.output_format), skips)
         if skips and not per_run:
             refuse_stored_samples(output_of(submitted), is_output)
-        return replace(
-            graph,
+        return TableLoad(
             skips_own_rows=bool(skips),
-            new_key=new_key(skips) if mode == "append" and not per_run else (),
+            terms=LoadTerms(new_key(skips) if mode == "append" and not per_run else ()),
             failed_rows_return=failed_rows_return(root, skips),
         )
 
@@ -170,7 +173,7 @@ class DeferredPlan:
         def change(source: Source) -> Source:
             node = next(reads)
             if conditions_with_checks and source.incremental and source.incremental.files:
-                read_options = _with_matching_files(source, node, conditions_with_checks[node], settings).incremental
+                read_options = new_input(_with_matching_files(source, node, conditions_with_checks[node], settings))
                 assert read_options is not None
                 source = replace(source, incremental=replace(read_options, read_files=read_options.files))
             if source.is_for_checks:
@@ -184,8 +187,9 @@ class DeferredPlan:
         self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None, keeps_sources: bool
     ) -> JobGraph:
         root = without_missing_tables(self._with_submitted_sources(graph), settings)
-        if graph.is_incremental or graph.skips_own_rows:
-            root = _with_seeds_of_run(root, skips_own_rows=graph.skips_own_rows)
+        load = load_of(graph)
+        if graph.is_incremental or load.skips_own_rows:
+            root = _with_seeds_of_run(root, skips_own_rows=load.skips_own_rows)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(root, settings)
             root = with_reads(root, lambda node: _without_header_only_files(node, settings))
@@ -207,7 +211,7 @@ class DeferredPlan:
             counts_rows=bool(self._min_rows),
             table_columns=None if output is None else extended_columns(plan, output, format),
         )
-        return replace(self.compiled.graph, inferred_types=_types_to_record(plan))
+        return replace(self.compiled.graph, load=replace(load, inferred_types=_types_to_record(plan)))
 
 
 def _source_keys(root: Node) -> dict[nodes.ReadNode, list[str]]:

@@ -40,7 +40,7 @@ from jobrunner.dataset.plan.nodes import (
     provenance_of,
     reads_of,
 )
-from jobrunner.engine.graph.stages import per_run_error
+from jobrunner.lakehouse.loads.load import per_run_error
 from jobrunner.support.errors import SpecError
 
 _Copies = frozenset[str]  # The columns that hold one value unchanged.

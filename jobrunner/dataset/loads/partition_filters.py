@@ -15,12 +15,13 @@ from jobrunner.engine.graph.stages import Source
 from jobrunner.lakehouse.format.formats import load_snapshot
 from jobrunner.lakehouse.format.increments import TableIncrement
 from jobrunner.lakehouse.format.table import as_parquet
+from jobrunner.lakehouse.loads.load import new_input
 from jobrunner.support.errors import SpecError
 
 
 def with_partition_filters(source: Source, condition: Expression) -> Source:
     """Return a source whose tables record their filters. Raises SpecError if one differs from the recorded one."""
-    options = source.incremental
+    options = new_input(source)
     if options is None:
         return source
     tables = [_with_filter(table, condition, may_change=options.on_changed == "skip") for table in options.tables]

@@ -68,7 +68,7 @@ from jobrunner.dataset.rules.optimizer import optimize
 from jobrunner.dataset.rules.stored_results import in_compile_order
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
-from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.graph.stages import Description, JobGraph
 from jobrunner.engine.shipping.loop_variables import check_calls, check_loop_variables, check_steps
 from jobrunner.protocol.values import FIELDS_OUTPUT
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -200,13 +200,13 @@ def _finished_graph(compiler: Compiler, sink: Sink, *, root: Node) -> JobGraph:
         graph = msgspec.structs.replace(graph, named_outputs={FIELDS_OUTPUT: output_format("jsonl")})
 
     uneven_calls = stages.running_any_of(graph, calls_that_may_be_uneven(compiler.plan))
-    return msgspec.structs.replace(
-        graph,
-        dataset_summary=summary(root),
-        dataset_filters=partial(filter_digests, root),
+    description = Description(
+        summary=summary(root),
+        filters=partial(filter_digests, root),
         operations=stages.operations(graph),
         uneven_calls=uneven_calls,
     )
+    return msgspec.structs.replace(graph, description=description)
 
 
 def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:

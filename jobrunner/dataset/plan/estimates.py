@@ -23,7 +23,8 @@ from jobrunner.dataset.plan.graph import InputRole, Node, is_limit, keeps_record
 from jobrunner.dataset.plan.lineage import COPYING
 from jobrunner.dataset.plan.nodes import joins_of, reads_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
-from jobrunner.engine.graph.stages import IncrementalOptions, Source
+from jobrunner.engine.graph.load import ChosenInput
+from jobrunner.engine.graph.stages import Source
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -192,7 +193,7 @@ def _fixed_width(data_type: pa.DataType) -> int | None:
 # --- without a schema ------------------------------------------------------------------------------------------------
 
 
-def local_files(source: Input | Source, incremental: IncrementalOptions | None) -> Sequence[InputFile]:
+def local_files(source: Input | Source, incremental: ChosenInput | None) -> Sequence[InputFile]:
     """List the files of a source. The result is empty unless all files are local."""
     if not isinstance(source.format, FileInputFormat):
         return ()

@@ -65,7 +65,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import is_built_in_reducer
 from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
-from jobrunner.engine.graph.stages import IncrementalOptions
+from jobrunner.lakehouse.loads.load import NewInput
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.expression_advice import NEEDS_SCHEMA
@@ -99,7 +99,7 @@ def _know_nothing(inputs: Sequence[RowSchema]) -> bool:
 class ReadNode(Node, frozen=True, eq=False):
     source: Input
     # The new files of an incremental source. It is set only if the job writes a table; other jobs read all files.
-    incremental: IncrementalOptions | None = None
+    incremental: NewInput | None = None
     is_for_checks: bool = False  # True if only the data quality checks (`checks=`) read this source.
     expected: ExpectedColumns | None = None  # What the output table implies about this source's columns.
     hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.

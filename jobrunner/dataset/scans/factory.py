@@ -25,7 +25,7 @@ from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.data.storage.urls import is_local
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.scans.interface import Scan, local_context
-from jobrunner.engine.graph.stages import IncrementalOptions
+from jobrunner.engine.graph.load import ChosenInput
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.loader import checked_settings
@@ -37,7 +37,7 @@ def open_scan(
     source: Input,
     settings: Settings | Mapping[str, object] | None,
     *,
-    incremental: IncrementalOptions | None = None,
+    incremental: ChosenInput | None = None,
     expected: ExpectedColumns | None = None,
     hints: Sequence[Expression] = (),
     pending_listing: BackgroundCall[Listing] | None = None,

@@ -6,6 +6,7 @@
 
     stages    JobGraph, Stage, Source and StageFunctions, which are immutable
     builder   GraphBuilder, which also adds helper stages, such as those that sample the keys for a sort
+    load      the interface of a write whose input depends on its output
     limits    validation of resource requests and call limits
 
 A map stage reads input splits or one-to-one edges, and a reduce stage reads shuffle edges. Either may also have

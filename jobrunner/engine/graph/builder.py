@@ -30,7 +30,8 @@ from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
 from jobrunner.engine.graph.limits import StepResources
-from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
+from jobrunner.engine.graph.load import ChosenInput
+from jobrunner.engine.graph.stages import JobGraph, Source, Stage, StageFunctions
 from jobrunner.engine.shuffle.repartition import KeySampler, RowForwarder, merge_samples
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
@@ -80,7 +81,7 @@ class GraphBuilder:
         map: Callable[..., Any],
         *,
         format: InputFormat | str = "text",
-        incremental: IncrementalOptions | None = None,
+        incremental: ChosenInput | None = None,
         on_error: BadRecordPolicy | None = None,
         # Only data quality checks read this source.
         is_for_checks: bool = False,

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -16,39 +16,15 @@ from jobrunner.engine.functions.aggregate import is_fold
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
 from jobrunner.engine.graph.limits import StepResources
+from jobrunner.engine.graph.load import ChosenInput, Load
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.plan_values import BadRecordPolicy, InferredTypes, InputFile, OnChanged
-from jobrunner.support.spelling import option
-
-if TYPE_CHECKING:
-    from jobrunner.lakehouse.format.increments import TableIncrement
+from jobrunner.support.spec.plan_values import BadRecordPolicy, NewFiles
 
 ROLES = ("map", "reduce", "combine", "partition")
-
-
-class IncrementalOptions(msgspec.Struct, frozen=True):
-    """The options of a source that reads only files not yet loaded into the output table."""
-
-    on_changed: OnChanged = "fail"
-    files: Sequence[InputFile] = ()  # The new files, once the submitter has listed them.
-    tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
-    read_files: Sequence[InputFile] = ()  # With data quality checks: `files`, and those that only the checks read.
-    earlier_loads: int = 0  # The number of loads that the output table has recorded.
-
-    def table_scans(self) -> dict[str, object]:
-        return {table.location: table.scan for table in self.tables}
-
-
-def per_run_error(problem: str, *, cause: str = "an incremental source") -> SpecError:
-    """Return the error for a step whose result would depend on how the input is divided among runs."""
-    return SpecError(
-        f"with {cause}, {problem}; load the rows into a table first and compute from all of that table, "
-        f"or pass {option('per_run', True)} to get a result for each run's rows alone"
-    )
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -58,7 +34,7 @@ class Source(msgspec.Struct, frozen=True):
     format: InputFormat
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
-    incremental: IncrementalOptions | None = None
+    incremental: ChosenInput | None = None
     on_error: BadRecordPolicy | None = None  # For records that cannot be parsed. It overrides `input.bad_records`.
     # Only data quality checks read this source. It is never recorded as loaded, and may be the output itself.
     is_for_checks: bool = False
@@ -183,19 +159,6 @@ class Stage(msgspec.Struct, frozen=True):
 class LogicalPlan(Protocol):
     """The operations of a dataset, whose stages depend on its files and its output."""
 
-    def checked_as_load(
-        self, graph: "JobGraph", is_output: Callable[[Provenance], bool], *, mode: str, per_run: bool
-    ) -> "JobGraph":
-        """Apply the rules for new rows, which come from an incremental source or from `skip_existing` on the output.
-
-        Raises SpecError if several runs could lose rows or, unless `per_run`, give another table than a single run.
-        """
-        ...
-
-    def with_wanted_files(self, graph: "JobGraph", settings: Settings) -> "JobGraph":
-        """Drop new files in partitions that filters exclude."""
-        ...
-
     def compile(
         self,
         graph: "JobGraph",
@@ -207,6 +170,15 @@ class LogicalPlan(Protocol):
     ) -> "JobGraph":
         """Return the stages that read the sources of `graph` and write its output, in `parts` files if that is set."""
         ...
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """What a front end says about its job, beyond the stages. It is empty for a `Job`."""
+
+    summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
+    filters: Callable[[], list[str]] = list  # Returns the digests of its filter expressions, for a `job_id`.
+    operations: Mapping[str, str] = {}  # For display, the operations that each stage serves.
+    uneven_calls: Mapping[str, str] = {}  # See `SubmitJob`.
 
 
 class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,9 +194,6 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     retries: int = 0
     timeout_s: float = 0.0
     max_error_rate: float | None = None  # The job fails if a larger fraction of a function's calls fail.
-    skips_own_rows: bool = False  # A `skip_existing` reads the output.
-    new_key: tuple[str, ...] = ()  # Its columns, if an append must add only keys that the output lacks.
-    failed_rows_return: bool = False  # That also makes the next run try all failed records again.
     min_rows: int = 0  # The job fails if it has fewer rows to write.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
@@ -235,14 +204,10 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     depends_on: Sequence[str | PathLike[str]] | None = None  # Empty if the user has declared that there is nothing.
     env: Sequence[str] | Mapping[str, str | None] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
-    dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
-    dataset_filters: Callable[[], list[str]] = list  # Returns the digests of its filter expressions, for a `job_id`.
-    operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
-    uneven_calls: Mapping[str, str] = {}  # See `SubmitJob`.
+    description: Description = Description()
     # Settings derived from options such as Hadoop Streaming's, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
-    # Until a dataset is compiled, the types that earlier loads have recorded. Then those that this load records.
-    inferred_types: InferredTypes = {}
+    load: Load | None = None  # Set by the submitter, for a job that has an incremental source or a logical plan.
     logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Until then, stages only hold sources.
 
     def compiled(
@@ -267,9 +232,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
             self,
             stages=built.stages,
             schemas=built.schemas,
-            operations=built.operations,
-            uneven_calls=built.uneven_calls,
-            inferred_types=built.inferred_types,
+            description=replace(built.description, summary=self.description.summary, filters=self.description.filters),
+            load=built.load,
             logical_plan=None,
         )
 
@@ -347,7 +311,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def stops_at_outage(self) -> bool:
         """False if a long series of failures only warns. Rows that always fail become adjacent as others succeed."""
-        return not (self.failed_rows_return and self.may_fail_all_calls)
+        return not (self.load and self.load.failed_rows_return and self.may_fail_all_calls)
 
     @property
     def has_timeouts(self) -> bool:
@@ -367,6 +331,9 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_incremental(self) -> bool:
         return any(source.incremental for source in self.sources)
+
+    def commit_data(self) -> NewFiles | None:
+        return self.load.commit_data() if self.load else None
 
     def with_sources(self, change: Callable[[Source], Source]) -> "JobGraph":
         stages = tuple(replace(stage, sources=tuple(map(change, stage.sources))) for stage in self.stages)

@@ -12,7 +12,7 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import JobKey
-from jobrunner.support.spec.plan_values import FileMode, NewFiles
+from jobrunner.support.spec.plan_values import FileMode
 
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import SubmitOptions
@@ -31,7 +31,6 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     output: str
     user: str
     command: str  # Displayed by `status`, so it has no secrets.
-    new_files: NewFiles | None = None  # The files that incremental sources will read, once `prepare` has listed them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
     is_preview: bool = False  # One task in the submitter reads the whole input in order, and stops at a limit.
     is_read_here: bool = False  # The submitter runs the tasks, so splits need not carry a table from its memory.

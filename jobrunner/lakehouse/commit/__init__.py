@@ -16,6 +16,7 @@ loaded_files.py the record of loaded files
 directory.py    the file operations, on a local disk or an object store
 protection.py   the mode, group and ACL of new data files
 merges.py       the files that a merge searches, and its conflicts with other writers
+terms.py        what a load asks of its commit
 new_keys.py     the conflicts of an append after `skip_existing`
 compaction.py   `compact`
 discovery.py    the table that a URL names

@@ -42,6 +42,7 @@ from jobrunner.lakehouse.commit.maintenance import TableLocation
 from jobrunner.lakehouse.commit.merges import plan_merge
 from jobrunner.lakehouse.commit.protocol import COMMITS, TableJob, check_creatable
 from jobrunner.lakehouse.commit.reading import open_table_output
+from jobrunner.lakehouse.commit.terms import terms_of
 from jobrunner.lakehouse.commit.verification import verify_table
 from jobrunner.lakehouse.format.formats import (
     InputTable,
@@ -145,6 +146,7 @@ class LakehouseCommitter(OutputCommitter):
             overwrites_input = format.mode in OVERWRITE_MODES and location in _input_locations(request)
 
         version = snapshot.version if snapshot else None
+        terms = terms_of(request)
         target = LakehouseTarget(
             address=address,
             mode=mode,
@@ -152,8 +154,8 @@ class LakehouseCommitter(OutputCommitter):
             layout=layout,
             read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
-            new_key=request.new_key,
-            skipped_version=_only_version_read(location, request) if request.new_key else None,
+            new_key=terms.new_key,
+            skipped_version=_only_version_read(location, request) if terms.new_key else None,
         )
 
         derived_schema = None

@@ -4,11 +4,11 @@ import io
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from jobrunner.commit.committer import key_conflict
 from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.lazy_imports import pq
 from jobrunner.data.formats.tabular.parquet_groups import checked_batches
 from jobrunner.data.storage.filesystem import open_input
+from jobrunner.lakehouse.commit.terms import key_conflict
 from jobrunner.lakehouse.format.table import (
     DataFile,
     LakehouseTarget,

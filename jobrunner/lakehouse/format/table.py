@@ -166,7 +166,7 @@ class LakehouseTarget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     encoded_rows: bytes = b""  # With `schema_mode`: the serialized schema to convert rows to, if known in advance.
     merge: MergeRule | None = None
     merged_version: int | None = None  # The version in which a merge searches for its keys, if the table exists.
-    new_key: tuple[str, ...] = ()  # As in `OutputRequest`.
+    new_key: tuple[str, ...] = ()  # As in `LoadTerms`.
     skipped_version: int | None = None  # A version that is known to have none of the job's keys.
 
     @property

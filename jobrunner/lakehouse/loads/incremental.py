@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.input_check import check_directories
-from jobrunner.client.submission.output_choice import checked_as_load
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import FileInputFormat, FileSource, unwrapped
@@ -30,7 +29,7 @@ from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.globs import ListingOptions
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory
-from jobrunner.engine.graph.stages import JobGraph, Source, per_run_error
+from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.lakehouse.commit.directory import open_directory
 from jobrunner.lakehouse.commit.discovery import location_of
@@ -50,6 +49,7 @@ from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
 from jobrunner.lakehouse.format.parquet_source import ParquetTableSource
 from jobrunner.lakehouse.format.table import JobOutcome, TableAddress, TableSnapshot, as_parquet, table_errors
 from jobrunner.lakehouse.loads.file_changes import SHOWN_FILES_MAX, FileChanges, parents
+from jobrunner.lakehouse.loads.load import NewInput, checked_load, new_input, per_run_error, rules_of
 from jobrunner.lakehouse.loads.source_tables import find_increments, positions_to_record
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.run_report import RunOutcome, RunReport
@@ -150,8 +150,8 @@ def _check_job_steps(graph: JobGraph) -> None:
         raise per_run_error("the job's other inputs would be appended again in every run")
 
 
-def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
-    """Return the request with the files of its incremental sources.
+def with_new_files(request: JobRequest, settings: Settings) -> JobGraph:
+    """Return the request's graph with its load, and the files of its incremental sources.
 
     Raises IdleRun (nothing to do) if none is new, and SpecError if a loaded file has changed or the record is damaged.
     """
@@ -182,7 +182,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     def with_files(source: Source) -> Source:
         if source.incremental is None:
             return source
-        options = replace(source.incremental, earlier_loads=loaded.loads)
+        options = NewInput(source.incremental.on_changed, earlier_loads=loaded.loads)
         if isinstance(source.format.open_source(), ParquetTableSource):
             tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
             return replace(source, incremental=replace(options, tables=tables))
@@ -193,18 +193,19 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
 
     graph = graph.with_sources(with_files)
     # The rules tell source tables apart by their ids, which are known only now.
-    graph = checked_as_load(replace(request, graph=graph), settings)
-    if graph.logical_plan is not None:
-        with_types = replace(graph, inferred_types=loaded.types)
-        graph = graph.logical_plan.with_wanted_files(with_types, settings)
+    load = checked_load(replace(request, graph=graph), settings)
+    if rules := rules_of(graph):
+        load = replace(load, inferred_types=loaded.types)
+        graph = rules.with_wanted_files(replace(graph, load=load), settings)
 
     loaded_sources = [source for source in graph.sources if source.incremental and not source.is_for_checks]
     # Files that are read only for data checks are not recorded as loaded.
     if not loaded_sources:
-        return replace(request, graph=graph)
+        return graph
 
-    files = [file for source in loaded_sources if source.incremental for file in source.incremental.files]
-    increments = [table for source in loaded_sources if source.incremental for table in source.incremental.tables]
+    inputs = list(filter(None, map(new_input, loaded_sources)))
+    files = [file for input in inputs for file in input.files]
+    increments = [table for input in inputs for table in input.tables]
     with storage_errors("input"):
         entries = changes.entries_to_record(files)
     new_files = replace(encode_files(entries, base=loaded.segment), tables=positions_to_record(increments))
@@ -222,7 +223,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
         # Empty files give no schema for a new table; a later run records them.
         raise _nothing_new(request, snapshot)
-    return replace(request, graph=graph, new_files=new_files)
+    return replace(graph, load=replace(load, new_files=new_files))
 
 
 def _refuse_restored(graph: JobGraph, address: TableAddress) -> None:
@@ -261,10 +262,11 @@ def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun
 
 
 def _has_data(source: Source) -> bool:
-    assert source.incremental is not None
-    if any(table.scan.files for table in source.incremental.tables):
+    input = new_input(source)
+    assert input is not None
+    if any(table.scan.files for table in input.tables):
         return True
-    return isinstance(source.format, Files) or any(file.bytes for file in source.incremental.files)
+    return isinstance(source.format, Files) or any(file.bytes for file in input.files)
 
 
 def _list_together(all_arguments: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:

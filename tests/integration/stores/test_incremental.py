@@ -66,10 +66,10 @@ class Site:
     def stage(self, pattern: str = "") -> TableWrite:
         """Return a load that is ready to commit."""
         job = self.source(pattern).to_job(self.lake.format(mode="append"))
-        request = incremental.with_new_files(make_request(job, output=self.lake.name), Settings())
+        graph = incremental.with_new_files(make_request(job, output=self.lake.name), Settings())
         write = self.lake.submit()
-        write.plan = replace(write.plan, output=replace(write.plan.output, new_files=request.new_files))
-        files = request.graph.sources[0].incremental.files
+        write.plan = replace(write.plan, output=replace(write.plan.output, new_files=graph.commit_data()))
+        files = graph.sources[0].incremental.files
         return write.run({"n": int(Path(file.url).stem)} for file in files)
 
     def numbers(self) -> list[int]:
@@ -569,7 +569,7 @@ def test_ruled_out_partition_waits_for_later_load(site: Site, kind: str) -> None
 
 def recorded(site: Site, dataset: Any) -> list[int]:
     request = make_request(dataset.to_job(site.lake.format(mode="append")), output=site.lake.name, per_run=True)
-    record = loaded_files.LoadedFiles(1, incremental.with_new_files(request, Settings()).new_files.blocks)
+    record = loaded_files.LoadedFiles(1, incremental.with_new_files(request, Settings()).commit_data().blocks)
     return sorted(int(Path(url).stem) for url in record.entries())
 
 

@@ -122,7 +122,7 @@ FROM_USER_CODE = {
 def test_rows_from_user_code_are_not_spread(rows: jr.Dataset, step: str) -> None:
     plan = FROM_USER_CODE[step](rows).filter(IS_EARLY).explode("parts").map(with_task, retries=1)
     assert "spread(" not in plan.explain()
-    calls = graph_of(plan.to_job("jsonl")).compiled().uneven_calls.values()
+    calls = graph_of(plan.to_job("jsonl")).compiled().description.uneven_calls.values()
     assert {call.partition(" at ")[0] for call in calls} == {"map(with_task)"}
 
 
@@ -140,7 +140,7 @@ def test_repartition_spreads_rows_from_user_code() -> None:
     listed = jr.from_items([40]).flat_map(lambda count: ({"id": id} for id in range(count)))
     placed = listed.repartition().map(with_task, retries=1)
     assert task_sizes(placed.collect(**RUN, mappers=4)) == [10] * 4
-    assert not graph_of(placed.to_job("jsonl")).compiled().uneven_calls
+    assert not graph_of(placed.to_job("jsonl")).compiled().description.uneven_calls
 
 
 def with_lock(id: int) -> list[dict[str, object]]:

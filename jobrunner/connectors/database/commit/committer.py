@@ -41,6 +41,7 @@ from jobrunner.connectors.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.outputs import merge_rule_of
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.filesystem import exists
+from jobrunner.lakehouse.commit.terms import terms_of
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
@@ -113,7 +114,7 @@ class DatabaseCommitter(OutputCommitter):
             mode = "error"
         table = resolve_table(address, table)
         target = DatabaseTarget(
-            address=address, table=table, mode=mode, merge=merge_rule_of(format), new_key=request.new_key
+            address=address, table=table, mode=mode, merge=merge_rule_of(format), new_key=terms_of(request).new_key
         )
 
         columns = None

@@ -8,11 +8,11 @@ would need values for required columns even to update a row, and would consume a
 
 from collections.abc import Iterable, Sequence
 
-from jobrunner.commit.committer import key_conflict
 from jobrunner.connectors.database.address import quoted
 from jobrunner.connectors.database.commit.session import MISSING_ROWS, DatabaseSession, MergeSteps, column_list
 from jobrunner.connectors.database.writing.parts import RowBlock, TargetColumn
 from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.lakehouse.commit.terms import key_conflict
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 

@@ -33,7 +33,7 @@ class DatabaseTarget(msgspec.Struct, frozen=True):
     mode: Mode
     columns: tuple[TargetColumn, ...] | None = None  # None if the job creates the table.
     merge: MergeRule | None = None
-    new_key: tuple[str, ...] = ()  # As in `OutputRequest`.
+    new_key: tuple[str, ...] = ()  # As in `LoadTerms`.
 
     def stores(self, name: str) -> bool:
         """Return whether the table stores a field. Only the flag that marks a merge's deletions is not stored."""

@@ -139,8 +139,10 @@ class JobCodeFingerprints:
         for (name, source), code in codes.items():
             stage = plan.stage(StageName(name))
             settings = shared | _settings_parts(plan, stage, source)
-            if plan.merge_files and name not in before_stored:
-                settings |= _table_parts(plan, stage)
+            if self.job.load and plan.merge_files and name not in before_stored:
+                is_reduce = stage.kind is TaskKind.REDUCE
+                parts = self.job.load.fingerprint_parts(plan.output.format, plan.merge_files, is_reduce=is_reduce)
+                settings |= {description: _settings_digest(value) for description, value in parts.items()}
             invariant_code = self._invariants.get((name, source))
             # The only user code of a side stage is its output formats.
             if stage.is_side:
@@ -223,15 +225,6 @@ def _stages_up_to_stored_results(job: JobGraph) -> set[str]:
         if stage.name in names or traits_of(stage.function).stores_results:
             names.update((stage.name, *stage.parents, *stage.broadcasts))
     return names
-
-
-def _table_parts(plan: JobPlan, stage: StagePlan) -> dict[str, str]:
-    """Describe the table of a merge. Any stage may convert the new rows, and only reduce stages read the table."""
-    target = load_format(plan.output.format).target
-    parts = {"the schema of the table": _settings_digest(replace(target, merged_version=None))}
-    if stage.kind is TaskKind.REDUCE:
-        parts["the table"] = _settings_digest(plan.merge_files)
-    return parts
 
 
 def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:

@@ -343,7 +343,7 @@ class Resumption:
         _refuse_second_append(plan, matches, history)
         if code.job.depends_on is None:
             _refuse_unknown_reads(matches)
-        for line in _describe(plan, matches, history, code.job.operations):
+        for line in _describe(plan, matches, history, code.job.description.operations):
             logger.warning("resume: %s", line)
         for name in _changed_credentials(matches, env):
             logger.warning("resume: the %s has changed, which repeats no task", name)

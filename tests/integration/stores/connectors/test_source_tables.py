@@ -79,9 +79,9 @@ class Chain:
     def stage(self, *numbers: int) -> TableWrite:
         """Return a load of these rows that is ready to commit."""
         job = self.source().to_job(self.clean.format(mode="append"))
-        request = with_new_files(make_request(job, output=self.clean.name), Settings())
+        graph = with_new_files(make_request(job, output=self.clean.name), Settings())
         write = self.clean.submit()
-        write.plan = replace(write.plan, output=replace(write.plan.output, new_files=request.new_files))
+        write.plan = replace(write.plan, output=replace(write.plan.output, new_files=graph.commit_data()))
         return write.run(rows(*numbers))
 
 
