@@ -23,6 +23,7 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.cluster.web.access.session_salt import SESSION_SALT_FILE
 from jobrunner.consensus.core.interfaces import GroupRules
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import Quorums, quorums_of
@@ -411,6 +412,11 @@ def create_cluster_dir(
     initialize(directory)
     directory.write()
     return directory
+
+
+def end_browser_sessions(path: Path) -> None:
+    """Make the masters that start from now on refuse all earlier sessions."""
+    write_private(path / SESSION_SALT_FILE, secrets.token_hex(16).encode())
 
 
 def claim_directory(path: Path, settings: Settings, *, own_files: Iterable[str] = ()) -> None:

@@ -23,6 +23,7 @@ from jobrunner.cluster.directory import (
     Daemon,
     add_worker,
     create_cluster_dir,
+    end_browser_sessions,
     free_ports,
     locked,
 )
@@ -359,6 +360,7 @@ def cluster_down(directory: Path) -> list[str]:
             running = [daemon for daemon in daemons if daemon.alive]
             stop_daemons(running)
             lines += [f"{role} {daemon.id} (pid {daemon.pid}) stopped" for daemon in running]
+        end_browser_sessions(directory)
         return lines
 
 

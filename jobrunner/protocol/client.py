@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -163,6 +163,11 @@ class SubmitJob(Message, frozen=True, omit_defaults=True):
     # By stage, a dataset's expensive call whose rows only `repartition` may spread. For advice only.
     uneven_calls: dict[StageName, str] = msgspec.field(default_factory=dict)
     output_table: str = ""  # For a table in a database, its URL with all defaults resolved. For lineage only.
+    # By stage, the rows that it reads of the job's input, if their number is known. For display only.
+    input_rows: dict[StageName, int] = msgspec.field(default_factory=dict)
+    script: str = ""  # The command line of a submitting script, with secrets masked. The role view never sees it.
+
+    LEVEL_3_FIELDS: ClassVar[dict[str, object]] = {"input_rows": {}, "script": ""}
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
@@ -251,11 +256,14 @@ def add_output_files(totals: OutputTotals, files: Iterable[OutputFile], sign: in
     )
 
 
-class GetJob(Message, frozen=True):
+class GetJob(Message, frozen=True, omit_defaults=True):
     """Request a job's status. Here and below, `stale` lets any master respond, possibly with outdated data."""
 
     job: JobId
     stale: bool = False
+    wants_script: bool = False  # `command` then has a script's directory and arguments. It needs the role submit.
+
+    LEVEL_3_FIELDS: ClassVar[dict[str, object]] = {"wants_script": False}
 
 
 class WaitJob(Message, frozen=True):

@@ -39,8 +39,9 @@ _SECRET_WORDS = frozenset(
      "private", "pw", "pwd", "sas", "sig", "signature"}
 )  # fmt: skip
 _SECRET_PARTS = re.compile(
-    r"secret|passw|passphrase|credential|token|(api|access|private|account|shared)[._-]?key", re.I
+    r"secret|passw|passphrase|credential|token(?!iz)|(api|access|private|account|shared)[._-]?key", re.I
 )
+_TOKENS = re.compile(r"tokens?", re.I)
 _SECRET_KEY_NAME = re.compile(r"(api|access|account|shared|encryption|signing|master|license|ssh)[._-]?key", re.I)
 
 # `token_file` is the location of a secret, not a secret.
@@ -122,7 +123,7 @@ def credentials_in(*sources: Mapping[str, str | None]) -> list[str]:
 
 def mask_value(name: str, value: str) -> str:
     """Return the truncated value, or `***` if its name or format suggests a secret."""
-    if _is_secret_name(name) or _looks_secret(value):
+    if _has_secret_name(name, value) or _looks_secret(value):
         return HIDDEN
     return shorten(_mask_word(value), VALUE_CHARS_MAX)
 
@@ -138,7 +139,15 @@ def mask_params(params: Mapping[str, str]) -> dict[str, str]:
 def mask_command(arguments: Sequence[str], credentials: Sequence[str] = ()) -> str:
     """Return a command as a shell-quoted string, with secrets redacted, and these credentials under any name."""
     masked = (mask_values(argument, credentials) for argument in _mask_arguments(arguments))
-    return shorten(shlex.join(masked), COMMAND_CHARS_MAX)
+    return shorten(" ".join(map(_quote, masked)), COMMAND_CHARS_MAX)
+
+
+def _quote(argument: str) -> str:
+    """Quote an argument for a shell. The $ tells an escaped character from the same text in the original."""
+    if argument.isprintable():
+        return shlex.quote(argument)
+    escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in argument)
+    return "$" + shlex.quote(escaped)
 
 
 def program_command(arguments: Sequence[str]) -> str:
@@ -296,11 +305,17 @@ def _mask_option(option: str, value: str) -> str:
     name, equals, rest = value.partition("=")
     if option in ("--param", "--set") and equals:
         return f"{name}={mask_value(name, rest)}"
-    if _is_secret_name(option) or _SECRET_FORMS.search(value):
+    if _has_secret_name(option, value) or _SECRET_FORMS.search(value):
         return HIDDEN
     if option in ("-u", "--user") and ":" in value:
         return f"{value.partition(':')[0]}:{HIDDEN}"
     return _mask_word(value)
+
+
+def _has_secret_name(name: str, value: str) -> bool:
+    """Like `_is_secret_name`, but False for a count of a model's tokens, as in max_tokens=100."""
+    is_count = value.isdecimal() and _is_plain_words(value) and not _is_clearly_secret(name)
+    return _is_secret_name(_TOKENS.sub("", name) if is_count else name)
 
 
 def _is_secret_name(name: str) -> bool:

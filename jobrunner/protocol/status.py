@@ -10,7 +10,7 @@ structs, so their docstrings are user documentation. The status of locks is in l
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import StrEnum
-from typing import Literal
+from typing import ClassVar, Literal
 
 import msgspec
 
@@ -307,15 +307,54 @@ class ExcludedWorker(Value, frozen=True):
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 
+class FailureReason(Value, frozen=True):
+    """An error for which rows were skipped or kept. With `is_example`, their messages differ, and `text` is one."""
+
+    text: str
+    rows: int
+    is_example: bool = False
+
+
+class JobProgress(Value, frozen=True):
+    """How far a job is. The counts are those of its finished tasks.
+
+    Attributes:
+        step: The operation or stage that is at work, expensive ones first. Null once all have finished.
+        rows_done: The rows that this step has handled, also those that failed. At the end, those of the last expensive
+            step, or else of the input.
+        rows_total: The rows that it will handle in all, or null if that is not known.
+        left_s: The estimated seconds to go, or null.
+        left_step: If later steps cannot be estimated yet, the step that `left_s` covers. Otherwise null.
+        failed_rows: The rows that `on_error` has skipped or kept.
+        reasons: Up to five reasons for that, the commonest first.
+        reused_tasks: The tasks whose results come from an earlier run. If the job has expensive steps, only theirs.
+        reused_of: The number of tasks in the stages that have reused any.
+        cache_hits: The rows whose answer was in a cache.
+        cache_calls: The rows for which a function with a cache was called.
+    """
+
+    step: str | None = None
+    rows_done: int = 0
+    rows_total: int | None = None
+    left_s: float | None = None
+    left_step: str | None = None
+    failed_rows: int = 0
+    reasons: tuple[FailureReason, ...] = ()
+    reused_tasks: int = 0
+    reused_of: int = 0
+    cache_hits: int = 0
+    cache_calls: int = 0
+
+
 # The prefix of `waiting_for` while requests to a store are being retried.
 STORE_DELAY = "its store: "
 
 
-class JobStatus(Message, frozen=True):
+class JobStatus(Message, frozen=True, omit_defaults=True):
     """The status of a job.
 
     `name`, `output`, `user`, `command`, `params`, `queue`, `priority`, `slots_max` and `resources` are its options.
-    `stages`, `counters`, `notes` and `written` sum up the tasks. `submitted_at` and `finished_at` are RFC 3339 times.
+    `stages`, `counters` and `notes` sum up the tasks. `submitted_at` and `finished_at` are RFC 3339 times.
 
     Attributes:
         state: "queued", "running", "committing", "committed" (also if there was nothing to do), "failed" or "killed".
@@ -324,7 +363,9 @@ class JobStatus(Message, frozen=True):
         waiting_since: When the wait began. Null while the job makes progress.
         waiting_behind: The holder of the resource that the job is waiting for.
         ahead: Up to three jobs that occupy the slots that this job is waiting for.
-        left_s: The estimated range of remaining seconds, or null if unknown.
+        progress: The rows done, the time left, the rows that failed, and what was reused.
+        left_s: A range around `progress.left_s`, if that covers the whole job. Otherwise null.
+        written: What the job has published. Zero unless it has committed.
         cleaned_up: True once all the job's temporary files are deleted.
         version: A number that increases with every change.
         warnings: Guarantees that the output store lacks, and cleanup that could not be done.
@@ -376,6 +417,9 @@ class JobStatus(Message, frozen=True):
     report: RunReport | None = None
     advice: tuple[Advice, ...] = ()
     traffic: StoreTraffic | None = None
+    progress: JobProgress | None = None
+
+    LEVEL_3_FIELDS: ClassVar[dict[str, object]] = {"progress": None}
 
 
 def commit_lacks_lock(job: JobStatus) -> bool:

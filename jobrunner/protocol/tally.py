@@ -33,10 +33,12 @@ from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
     FILTERED,
     JOB_FILES_MAX,
+    JOB_REASONS_MAX,
     ROWS_TO_WRITE,
     SKIPPED_FILES,
     UNREADABLE,
     count_file,
+    count_reason,
     too_many_bad_records,
     too_many_failures,
 )
@@ -131,7 +133,7 @@ class StageTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
         return timings + len(self.reruns) + len(self.provisional_errors) + len(self.dismissed)
 
 
-class _TaskCounts(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _TaskCounts(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
     """The counts of one task. Counters and functions are given by their numbers in the ledger."""
 
     rows: int
@@ -141,6 +143,8 @@ class _TaskCounts(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     failed: dict[int, int]  # The records for which each function has failed.
     bad_records: dict[str, int]
     undecodable_lines: dict[str, int]
+    rows_read: int = 0
+    reasons: dict[str, int] = {}
 
 
 class Ledger(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -157,7 +161,7 @@ class Ledger(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
             rows = written.records
             size = written.bytes
         else:
-            rows = report.rows
+            rows = report.rows - report.notes.carrier_rows
             size = report.bytes
 
         notes = report.notes
@@ -174,6 +178,8 @@ class Ledger(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
             failed={self.numbers[name]: calls.failed for name, calls in notes.calls.items()},
             bad_records=notes.bad_records,
             undecodable_lines=notes.undecodable_lines,
+            rows_read=notes.rows_read,
+            reasons=notes.reasons,
         )
 
     def write(self, task: AttemptId, counts: _TaskCounts) -> None:
@@ -193,7 +199,7 @@ class Ledger(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
         return msgspec.msgpack.decode(self.entries[start:end], type=_TaskCounts, strict=False)
 
 
-class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+class JobTally(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
     counters: dict[str, int] = {}
     notes: JobNotes = msgspec.field(default_factory=JobNotes)
     stages: dict[str, StageTally] = {}  # Only stages with a finished task.
@@ -201,6 +207,9 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     failing: dict[str, dict[str, None]] = {}  # By stage, the functions that have failed there.
     ledger: Ledger = msgspec.field(default_factory=Ledger)
     traffic: StoreTraffic | None = None  # Summed over all attempts, including failed attempts and commit tasks.
+    # These two stay empty below feature level 3.
+    rows_read: dict[str, int] = {}  # By stage, the rows that its finished tasks got from earlier stages.
+    reasons: dict[str, int] = {}  # The bad records by their error.
 
     def add(self, report: MapResult | OutputResult | BlockOffer, *, is_rerun: bool = False) -> bool:
         """Add a finished task, or with `is_rerun` replace its counts. A BlockOffer is map output found at startup.
@@ -219,14 +228,14 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
                 first_stage_phases = next(iter(self.stages.values())).phase_us
                 first_stage_phases[INSTALL_PHASE] = max(install_us, first_stage_phases.get(INSTALL_PHASE, 0))
         elif earlier_counts := self.ledger.read(report.attempt):
-            self._add_counts(stage, earlier_counts, sign=-1)
+            self._add_counts(report.attempt.stage, earlier_counts, sign=-1)
         else:
             add_counts(self.notes.warnings, {_LEDGER_FULL_WARNING: 1})
             return False
 
         counts = self.ledger.counts_of(report)
         self.ledger.write(report.attempt, counts)
-        self._add_counts(stage, counts, sign=1)
+        self._add_counts(report.attempt.stage, counts, sign=1)
         self._add_notes(report.attempt.stage, report.notes, is_rerun=is_rerun)
         stage.add_provisional_errors(report.notes)
         return self._count_names() + stage.count_names() > name_count
@@ -234,7 +243,12 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     def without_ledger(self) -> "JobTally":
         return replace(self, ledger=Ledger())
 
-    def _add_counts(self, stage: StageTally, counts: _TaskCounts, *, sign: int) -> None:
+    def compared_values(self) -> tuple[object, ...]:
+        """Return what masters hash to compare their states. Those of earlier releases must get the same hash."""
+        return self.counters, self.notes, self.stages, self.calls, self.failing, Ledger(), self.traffic
+
+    def _add_counts(self, stage_name: str, counts: _TaskCounts, *, sign: int) -> None:
+        stage = self.stages[stage_name]
         names = self.ledger.names
         counters = {names[number]: sign * count for number, count in counts.counters.items()}
         add_counts(self.counters, counters)
@@ -249,6 +263,10 @@ class JobTally(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
         stage.input_bytes += counters.get("input.bytes", 0)
         stage.filtered_rows += counters.get(FILTERED, 0)
         stage.skipped_files += counters.get(SKIPPED_FILES, 0)
+        if counts.rows_read:
+            add_counts(self.rows_read, {stage_name: sign * counts.rows_read})
+        for reason, count in counts.reasons.items():
+            count_reason(self.reasons, reason, sign * count, reasons_max=JOB_REASONS_MAX)
 
         for number, records in counts.records.items():
             total = self.calls.setdefault(names[number], CallCounts())

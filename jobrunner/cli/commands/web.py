@@ -111,7 +111,7 @@ def ui(
         show(*_request_ticket(addresses, located.token, body, timeout_s=settings.probe_timeout_s))
         return
     try:
-        run_loop(_serve(located, settings, body, port or 0, show))
+        run_loop(_serve(located, where.arguments().strip(), settings, body, port or 0, show))
     except KeyboardInterrupt:
         print("web UI stopped", file=sys.stderr)
 
@@ -143,13 +143,18 @@ def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *,
 
 
 async def _serve(
-    located: ClusterAddress, settings: Settings, body: "TicketBody", port: int, show: Callable[[str, str], None]
+    located: ClusterAddress,
+    options: str,
+    settings: Settings,
+    body: "TicketBody",
+    port: int,
+    show: Callable[[str, str], None],
 ) -> None:
     """Serve the web UI locally until cancelled."""
     from jobrunner.cluster.web.access.authorization import Caller
     from jobrunner.cluster.web.servers.local_server import ClientBackend, serve_ui
 
-    source = ClientBackend(located.addresses, located.token, located.cluster_id, settings, located.directory)
+    source = ClientBackend(located.addresses, located.token, located.cluster_id, settings, located.directory, options)
     try:
         caller = Caller(AccessRole[body.role.upper()], body.user)
         server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=body.seconds)

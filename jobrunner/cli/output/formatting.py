@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.launch.progress_lines import format_age, stage_text, waiting_text
+from jobrunner.client.launch.progress_lines import progress_parts, reason_lines, stage_text, waiting_text
 from jobrunner.protocol.advice import SKEW_FACTOR
 from jobrunner.protocol.client import Edge, EdgeKind, JobError
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
@@ -152,6 +152,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     lines = [
         f"job        {status.id} ({status.name})",
         f"state      {state}",
+        *_progress_lines(status),
         f"output     {status.output}",
         f"submitted  {submitted}",
         *_submission_lines(status),
@@ -199,6 +200,13 @@ def _report_text(report: RunReport) -> str:
     return "; ".join(parts)
 
 
+def _progress_lines(status: JobStatus) -> Iterator[str]:
+    if parts := progress_parts(status.progress):
+        yield f"progress   {'; '.join(parts)}"
+    for line in reason_lines(status.progress):
+        yield f"failed     {line}"
+
+
 def _submission_lines(status: JobStatus) -> Iterator[str]:
     if status.job_id is not None:
         yield f"job_id     {escape_controls(status.job_id)}"
@@ -219,9 +227,6 @@ def _io_lines(status: JobStatus) -> Iterator[str]:
         requests = f"{counted(traffic.requests, 'request')} ({traffic.retries} retried)"
         transferred = f"{traffic.read_bytes} bytes read, {traffic.written_bytes} written"
         yield f"store      {requests}, {transferred}, {traffic.wait_ms / 1000:.1f} s of waiting"
-    if status.left_s is not None:
-        low, high = (format_age(round(seconds * 1000)) for seconds in status.left_s)
-        yield f"left       {low} to {high}"
 
 
 def _resource_lines(status: JobStatus) -> Iterator[str]:

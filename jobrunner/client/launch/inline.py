@@ -43,6 +43,7 @@ from jobrunner.engine.shipping.packing.pickling import shipped_functions
 from jobrunner.engine.shipping.variables import resolve_env, stored_env, temporary_variables
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
+from jobrunner.protocol.progress import progress_of
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.secret_masking import mask_text, mask_values, secret_values
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
@@ -347,6 +348,7 @@ def _status(built: BuiltJob, local: LocalTasks, outcome: RunReport | JobError) -
     specs = [msgspec.structs.replace(spec, tasks=local.tasks.get(spec.name, spec.tasks)) for spec in submit.stages]
     stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in specs]
     status = base_job_status(submit, local.tally, JobState.COMMITTED, stages)
+    status = msgspec.structs.replace(status, progress=progress_of(submit, local.tally, stages))
     status = msgspec.structs.replace(status, advice=advise(status), finished_at=rfc3339(wall_ms()), cleaned_up=True)
     if isinstance(outcome, JobError):
         return msgspec.structs.replace(status, state=JobState.FAILED, error=outcome)

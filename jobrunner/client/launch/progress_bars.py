@@ -9,12 +9,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Self, TextIO
 
 from jobrunner.client.launch.progress import OnStatus
-from jobrunner.client.launch.progress_lines import PlainDisplay, format_age, stage_notes, waiting_text
+from jobrunner.client.launch.progress_lines import PlainDisplay, progress_parts, reason_lines, stage_notes, waiting_text
 from jobrunner.protocol.operations import by_operation
-from jobrunner.protocol.status import JobStatus, StageStatus
+from jobrunner.protocol.status import JobStatus
 from jobrunner.support.encoding.terminal import escape_controls
-from jobrunner.support.error_text import counted
-from jobrunner.support.spec.file_counts import BAD_RECORDS
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
@@ -71,7 +69,7 @@ def delayed_display() -> Iterator[OnStatus]:
 
 
 class LiveDisplay:
-    """A display with a progress bar per stage, and below them the job's throughput and wait reason.
+    """A display with the job's rows and time left, a progress bar per stage, and the job's wait reason.
 
     `stream` must pass control characters. `started_at` has the monotonic start times of stages that have already begun.
     """
@@ -102,10 +100,10 @@ class LiveDisplay:
             console=console,
         )
 
-        self._throughput = ""
         self._summary = Text()
+        self._waiting = Text()
         self._live = Live(
-            Group(self._progress, self._summary),
+            Group(self._summary, self._progress, self._waiting),
             console=console,
             redirect_stdout=sys.stdout is not None and sys.stdout.isatty(),
             redirect_stderr=False,
@@ -115,7 +113,6 @@ class LiveDisplay:
         self._bars: dict[str, TaskID] = {}
 
     def show(self, status: JobStatus) -> None:
-        awaits_last_tasks = any(map(_runs_last_tasks, status.stages))
         status = by_operation(status)
         _note_starts(status, self._started_at)
         for index, stage in enumerate(status.stages):
@@ -130,15 +127,10 @@ class LiveDisplay:
             if stage.done == stage.tasks and self._progress.tasks[bar].started:
                 self._progress.stop_task(bar)
 
-        # While no task is running, the last figures stay.
-        if running := [stage for stage in status.stages if stage.running and stage.name in self._started_at]:
-            elapsed_s = time.monotonic() - self._started_at[running[0].name]
-            self._throughput = throughput_text(status, running[0], elapsed_s, shows_time_left=not awaits_last_tasks)
-
-        lines = [self._throughput]
-        if waiting := waiting_text(status):
-            lines.append(escape_controls(f"waiting for {waiting}"))
-        self._summary.plain = "\n".join(filter(None, lines))
+        lines = ["; ".join(progress_parts(status.progress)), *(f"  {line}" for line in reason_lines(status.progress))]
+        self._summary.plain = "\n".join(map(escape_controls, lines))
+        waiting = waiting_text(status)
+        self._waiting.plain = waiting and escape_controls(f"waiting for {waiting}")
 
     def write(self, text: str) -> None:
         self._progress.console.print(escape_controls(text), markup=False, highlight=False, soft_wrap=True)
@@ -157,31 +149,3 @@ def _note_starts(status: JobStatus, started_at: dict[str, float]) -> None:
     for stage in status.stages:
         if stage.attempts.get("started"):
             started_at.setdefault(stage.name, time.monotonic())
-
-
-def _runs_last_tasks(stage: StageStatus) -> bool:
-    """Return whether no task waits. Those that still run may be much larger than the finished ones."""
-    return stage.done < stage.tasks <= stage.done + stage.running
-
-
-def throughput_text(status: JobStatus, stage: StageStatus, elapsed_s: float, *, shows_time_left: bool = True) -> str:
-    """Describe the finished tasks of a running stage: `900 records, 45.0/s, 2 bad records, about 20 s left`."""
-    records = stage.input_rows or stage.rows or 0
-    parts = [f"{records:,} record{'s' * (records != 1)}"]
-
-    # Tasks that were reused have taken no time, and say nothing about the others.
-    computed = stage.done - stage.reused
-    has_rate = computed > 0 and elapsed_s >= 1
-    if has_rate:
-        rate = records * computed / stage.done / elapsed_s
-        parts.append(f"{rate:,.1f}/s" if rate < 100 else f"{rate:,.0f}/s")
-
-    parts.append(counted(status.counters.get(BAD_RECORDS, 0), "bad record"))
-
-    if has_rate and shows_time_left:
-        # Until several tasks have finished, those that run beside them are at least half done.
-        progress = computed + max(0, stage.running - computed) / 2
-        left_s = elapsed_s * (stage.tasks - stage.reused - progress) / progress
-        scope = "" if stage.name == status.stages[-1].name else " in this step"
-        parts.append(f"about {format_age(round(1000 * max(1, left_s)))} left{scope}")
-    return ", ".join(parts)

@@ -125,6 +125,11 @@ class StoredFiles:
             return [math.ceil(_ROWS_MARGIN * rows_per_byte * max(0, file.wanted_bytes)) for file in files]
         return ()
 
+    def exact_rows(self, files: Sequence[InputFile], workload: Workload) -> int:
+        if not workload.scan or len(files) > _FOOTERS_MAX or any(file.spans for file in files):
+            return 0
+        return sum(self.count_rows(files, workload))
+
     def _lines_per_byte(self, file: InputFile) -> float:
         """Estimate the lines in each stored byte from the start of a file."""
         if file.bytes <= 0:

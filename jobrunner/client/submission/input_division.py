@@ -10,7 +10,7 @@ from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.trial import trial_division
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.read_context import with_planning
-from jobrunner.data.formats.source_kinds import listing_options, scan_listing_of
+from jobrunner.data.formats.source_kinds import MemorySource, listing_options, scan_listing_of
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.planner.build import logged_bytes_max
 from jobrunner.engine.planner.file_cuts import read_context
@@ -19,6 +19,7 @@ from jobrunner.engine.planner.splits import InputDivision, plan_splits, with_sha
 from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.engine.planner.workloads import Workload, workloads_of
 from jobrunner.protocol.run_options import check_utf8
+from jobrunner.support.ids import StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import FileRange, PlannedInput, files_among
 
@@ -47,6 +48,23 @@ def divide_input(
     if request.limit:
         return trial_division(request, division)
     return division
+
+
+def known_rows(request: JobRequest, division: InputDivision) -> dict[StageName, int]:
+    """Return the number of input rows of each stage for which it is known."""
+    if request.limit:
+        return {}
+    by_source = dict(division.exact_rows)
+    for index, (_, format) in enumerate(request.sources()):
+        if isinstance(source := format.open_source(), MemorySource):
+            by_source[index] = source.count
+
+    by_stage = dict[StageName, int]()
+    for stage in request.graph.stages:
+        indexes = request.graph.source_indexes(stage)
+        if indexes and all(index in by_source for index in indexes):
+            by_stage[StageName(stage.name)] = sum(by_source[index] for index in indexes)
+    return by_stage
 
 
 def _preview_division(request: JobRequest, files: list[PlannedInput], split_request: SplitRequest) -> InputDivision:

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.submission.input_division import divide_input
+from jobrunner.client.submission.input_division import divide_input, known_rows
 from jobrunner.client.submission.output_check import check_output
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.requests import urls_of
 from jobrunner.client.submission.resuming import find_resumption
+from jobrunner.client.submission.script_command import script_command
 from jobrunner.client.submission.shuffle_choice import choose_shuffle, with_known_memory
 from jobrunner.client.submission.trial import check_trial_output
 from jobrunner.cluster.run_directory import is_own_temporary_output
@@ -43,6 +44,7 @@ from jobrunner.engine.program.reach import Reach
 from jobrunner.engine.shipping.packing.isolation import Isolation
 from jobrunner.engine.shipping.packing.pickling import may_have_user_code, pack_job, snapshot_of
 from jobrunner.protocol.client import SOURCES_MAX
+from jobrunner.support.ids import StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside_task
 from jobrunner.support.spec.plan_values import OpaqueSplit, PlannedInput
@@ -151,7 +153,7 @@ def prepare(
         plan = msgspec.structs.replace(plan, output=msgspec.structs.replace(plan.output, is_volatile=True))
 
     # 8. Describe the job to the masters.
-    return _submission(request, settings, plan, code, one_host=one_host)
+    return _submission(request, settings, plan, code, known_rows(request, division), one_host=one_host)
 
 
 def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
@@ -202,10 +204,18 @@ def _for_delivery(plan: JobPlan, settings: Settings, spools: BlobSpools, *, is_l
 
 
 def _submission(
-    request: JobRequest, settings: Settings, plan: JobPlan, code: ShippedCode, *, one_host: bool
+    request: JobRequest,
+    settings: Settings,
+    plan: JobPlan,
+    code: ShippedCode,
+    input_rows: dict[StageName, int],
+    *,
+    one_host: bool,
 ) -> BuiltJob:
     built = build_job(request, settings, plan, code, shown_sources=_shown_sources(request), submitted_ms=wall_ms())
-    submit = msgspec.structs.replace(built.submit, traffic=traffic.since_planning_started())
+    submit = msgspec.structs.replace(built.submit, traffic=traffic.since_planning_started(), input_rows=input_rows)
+    if not request.command.startswith("jobrunner "):
+        submit = msgspec.structs.replace(submit, script=script_command())
     built = msgspec.structs.replace(built, submit=submit)
 
     # Check again: planning ran custom formats, which may call param().

@@ -35,6 +35,7 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.ray.head import import_ray
 from jobrunner.cluster.ray.janitor import delete_after_exit, reaches_any, take_over
 from jobrunner.cluster.ray.pool import ResourceGrant
+from jobrunner.cluster.web.access.session_salt import SESSION_SALT_FILE, read_session_salt
 from jobrunner.protocol.rpc.address import join_address
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.values import ReservedSlot
@@ -70,7 +71,7 @@ class ClusterFiles(msgspec.Struct, frozen=True):
     def read(cls, cluster: ClusterDir) -> "ClusterFiles":
         """Read the files of a cluster. Raises SpecError if a certificate cannot be read."""
         settings = cluster.settings()
-        secrets = {TOKEN_FILE: cluster.token.encode()}
+        secrets = {TOKEN_FILE: cluster.token.encode(), SESSION_SALT_FILE: read_session_salt(cluster.path).encode()}
         if certificates_of(settings.cluster) is not None:
             for setting, name in _CERTIFICATES.items():
                 path = Path(getattr(settings.cluster, setting))

@@ -18,6 +18,7 @@ from jobrunner.cluster.directory import (
     ClusterFile,
     RayClusterRef,
     claim_directory,
+    end_browser_sessions,
     locked,
     write_private,
 )
@@ -132,6 +133,7 @@ def ray_down(directory: Path) -> list[str]:
         if connect(ref.address, cluster.settings(), required=not ref.head_pid):
             lines = _stop_actors(cluster)
     with locked(directory):
+        end_browser_sessions(directory)
         if ref.head_pid and stop_head(ref.head_pid, ref.head_started):
             lines.append(f"Ray (pid {ref.head_pid}) stopped")
     return lines

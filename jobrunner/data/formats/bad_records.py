@@ -21,7 +21,14 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import ErrorPolicy
-from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, SKIPPED_PREFIX, UNREADABLE, count_file
+from jobrunner.support.spec.file_counts import (
+    BAD_RECORDS,
+    BAD_RECORDS_KEPT,
+    SKIPPED_PREFIX,
+    UNREADABLE,
+    count_file,
+    count_reason,
+)
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX, CallCounts, add_counts
 from jobrunner.support.spec.plan_values import InputPlan
 
@@ -70,6 +77,8 @@ class BadRecords:
         self._mask = mask
         self.counters: dict[str, int] = {}
         self.by_file: dict[str, int] = {}  # The number of bad records, by file URL.
+        self.by_reason: dict[str, int] = {}
+        self.store_count = 0  # The number of calls to `store`.
         self.calls: dict[str, CallCounts] = {}  # By function name.
         self._first_unread = ""  # Describes the first record that could not be parsed.
         self._buffer: list[_KeptRecord] = []
@@ -116,15 +125,20 @@ class BadRecords:
         """Add a record or a result of a function. Raises NonRetryableError if there are too many bad records."""
         counts = self.calls_of(counted_as or policy)
         counts.failed += 1
-        counts.reason = counts.reason or " ".join(self._mask(reason)[:TEXT_CHARS_MAX].split())
+        counts.reason = counts.reason or self._shown(reason)
         self._count(position, reason)
         if policy.on_error == "keep":
             self._keep(position or _NO_POSITION, record, function=policy.name, reason=reason)
 
+    def _shown(self, reason: str) -> str:
+        return " ".join(self._mask(reason)[:TEXT_CHARS_MAX].split())
+
     def _count(self, position: RecordPosition | None, reason: str) -> None:
         add_counts(self.counters, {BAD_RECORDS: 1})
         count = self.counters[BAD_RECORDS]
-        if position:
+        count_reason(self.by_reason, self._shown(reason), 1)
+        # Each of a job's items has a position of its own, and is in no file.
+        if position and not position.url.startswith("items["):
             count_file(self.by_file, shown_url(position.url), 1)
         if count <= _LOGGED_MAX and not self._quiet:
             print(f"{SKIPPED_PREFIX}{_describe_position(position)}: {self._mask(reason)}", file=sys.stderr)
@@ -160,6 +174,7 @@ class BadRecords:
                 lines = line_numbers(url, unwrapped(plan.format), offsets, encoding=plan.encoding)
             rows += [{"json": _as_json(entry, line)} for line, entry in zip(lines, file_entries, strict=False)]
         if rows:
+            self.store_count += 1
             self.store(rows)
 
 

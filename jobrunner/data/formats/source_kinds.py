@@ -18,10 +18,11 @@ class MemorySource(DataSource):
 
     pins_versions = True
 
-    def __init__(self, format: InputFormat, records: Iterable[object]) -> None:
+    def __init__(self, format: InputFormat, records: Iterable[object], count: int) -> None:
         """`records` stand for the records when runs are compared. They may be iterated several times."""
         super().__init__(format)
         self.records = records
+        self.count = count
 
     def provenance(self, urls: Sequence[str]) -> Provenance:
         return Provenance(identity=tuple(urls), values=(self.records,))

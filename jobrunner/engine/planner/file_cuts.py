@@ -78,6 +78,9 @@ class FileProbe(Protocol):
     def count_rows(self, files: Sequence[InputFile], workload: Workload) -> Sequence[int]:
         """Return the number of rows to read from each file, which may be an estimate. Return none if it is unknown."""
 
+    def exact_rows(self, files: Sequence[InputFile], workload: Workload) -> int:
+        """Return the number of rows to read from all files, if their format records it, or else 0."""
+
 
 class CutChooser(msgspec.Struct, frozen=True):
     """Sets the cuts of one input's files, and marks the files that are not splittable. It modifies `entries`."""

@@ -34,6 +34,7 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     has_whole_files: bool = False  # Some file cannot be cut.
     last_records: Sequence[int] = ()  # With `limit`, the number of records to read from each input's last split.
     rows: int = 0  # The estimated number of rows, as far as it is known. It is counted only in a job with a model.
+    exact_rows: Mapping[int, int] = {}  # The rows of each input whose number is known. For display only.
 
     @property
     def bytes(self) -> int:
@@ -60,6 +61,7 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     splits = list[list[Split]]()
     required_tasks = 0
     rows = 0
+    exact_rows = dict[int, int]()
     has_whole_files = False
     # A workload describes one input.
     for workload, inputs in zip(request.workloads, by_source, strict=True):
@@ -75,6 +77,9 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
         goal = goals.choose(source_files, workload)
         file_rows = probe.count_rows(source_files, workload) if workload.counts_rows and source_files else ()
         rows += sum(file_rows)
+        # Reading the footers is worth it only for slow functions.
+        if isinstance(goal, RequiredTasks) and (footer_rows := probe.exact_rows(source_files, workload)):
+            exact_rows[len(splits)] = footer_rows
         if isinstance(goal, RequiredTasks) and (task_rows := request.task_rows(workload, sum(file_rows), goal.count)):
             goal = RowsPerTask(divide_up(sum(file_rows), task_rows), task_rows, file_rows)
 
@@ -93,6 +98,7 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
         required_tasks=required_tasks,
         has_whole_files=has_whole_files,
         rows=rows,
+        exact_rows=exact_rows,
     )
 
 

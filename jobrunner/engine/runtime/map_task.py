@@ -164,6 +164,9 @@ class MapRunner:
             self.task.notes(),
             bad_records=bad.by_file,
             calls=bad.counted_calls(),
+            reasons=bad.by_reason,
+            carrier_rows=bad.store_count,
+            rows_read=0 if isinstance(self._input, SplitInput) else self._reader.records,
             undecodable_lines=self._input.undecodable_lines(),
         )
         return {**self.task.counter_values(), **nonzero, **bad.counters}, notes

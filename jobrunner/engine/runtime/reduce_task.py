@@ -147,7 +147,14 @@ class ReduceRunner:
         counters = self.task.counter_values()
         if self.written:
             counters["reduce.output_records"] = self.written
-        notes = msgspec.structs.replace(self.task.notes(), bad_records=self.bad.by_file, calls=self.bad.counted_calls())
+        notes = msgspec.structs.replace(
+            self.task.notes(),
+            bad_records=self.bad.by_file,
+            calls=self.bad.counted_calls(),
+            reasons=self.bad.by_reason,
+            carrier_rows=self.bad.store_count,
+            rows_read=function_times.shuffled_rows,
+        )
         return counters | self.bad.counters, notes
 
 

@@ -189,7 +189,7 @@ def _job_fields(job: JobRecord) -> object:
     stages = {stage.spec.name: [getattr(stage, name) for name in _STAGE_FIELDS] for stage in job.all_stages()}
     small_fields = [getattr(job, name) for name in _JOB_FIELDS] + job.level_2_values
     submission = (job.submit.job, job.submit.output, job.submit.plan, job.submit.code)
-    return submission, small_fields, stages, job.tally.without_ledger(), job.history.count
+    return submission, small_fields, stages, job.tally.compared_values(), job.history.count
 
 
 def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: int) -> object:

@@ -99,7 +99,7 @@ class RequestDispatcher:
         self._reads: dict[type, Callable[[MasterState, Any], msgspec.Struct]] = {
             worker_protocol.GetMapOutputs: self._map_outputs_cache.part,
             worker_protocol.GetWinners: lambda state, message: winners.winners(state, message.job, message.offset),
-            client_protocol.GetJob: lambda state, message: self._status(message.job),
+            client_protocol.GetJob: self._get_job,
             client_protocol.ListJobs: self._list_jobs,
             client_protocol.FindJobs: lambda state, message: views.find_jobs(state, message.prefix),
             client_protocol.GetAttempts: partial(tasks.attempt_list, bytes_max=PAGE_BYTES),
@@ -375,6 +375,12 @@ class RequestDispatcher:
     async def _prioritize(self, message: client_protocol.PrioritizeJob) -> JobStatus:
         await self._master.propose(commands.Prioritize(message.job, message.priority))
         return self._status(message.job)
+
+    def _get_job(self, state: MasterState, message: client_protocol.GetJob) -> JobStatus:
+        status = self._status(message.job)
+        if message.wants_script and (script := state.job(message.job).submit.script):
+            return msgspec.structs.replace(status, command=script)
+        return status
 
     def _status(self, job: JobId) -> JobStatus:
         try:

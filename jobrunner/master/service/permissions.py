@@ -38,6 +38,8 @@ _ROLES: dict[type, AccessRole] = {
 async def check_permitted(grant: Grant, message: msgspec.Struct, master: StateAccess) -> None:
     """Raise Denied unless the holder of `grant` may send this request. Also raises NotLeader and UnknownJob."""
     grant.require(_ROLES.get(type(message)))
+    if isinstance(message, client.GetJob) and message.wants_script:
+        grant.require(AccessRole.SUBMIT)
     if isinstance(message, client.SubmitWithBlobs):
         message = message.job
     if isinstance(message, client.SubmitJob) and message.user != grant.user:

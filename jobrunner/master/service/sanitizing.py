@@ -14,6 +14,7 @@ from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.secret_masking import mask_text, sanitize
 from jobrunner.protocol.worker import AttemptFailure, BlockOffer, CommitTaskResult, Ended, MapResult, OutputResult
 from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.spec.notes import add_counts
 
 _WithNotes = TypeVar("_WithNotes", bound=MapResult | OutputResult | BlockOffer)
 
@@ -60,6 +61,7 @@ def _sanitize_job(job: SubmitJob) -> SubmitJob:
         job,
         name=sanitize(job.name),
         command=escape_controls(job.command),
+        script=escape_controls(job.script),
         params={name: escape_controls(value) for name, value in job.params.items()},
         sources=tuple(map(sanitize, job.sources)),
         output_table=sanitize(job.output_table),
@@ -87,11 +89,14 @@ def _sanitize_result(item: Ended) -> Ended:
 def _sanitize_notes(item: _WithNotes) -> _WithNotes:
     notes = item.notes
     has_plain_names = all(str(function.label).isprintable() for function in notes.functions)
-    if has_plain_names and not (notes.warnings or notes.rerun_reason or notes.calls):
+    if has_plain_names and not (notes.warnings or notes.rerun_reason or notes.calls or notes.reasons):
         return item
     functions = tuple(function for function in notes.functions if str(function.label).isprintable())
     notes = replace(notes, functions=functions)
     warnings = tuple(map(sanitize, notes.warnings))
     calls = {sanitize(name): replace(counts, reason=sanitize(counts.reason)) for name, counts in notes.calls.items()}
     notes = replace(notes, warnings=warnings, rerun_reason=sanitize(notes.rerun_reason), calls=calls)
-    return replace(item, notes=notes)
+    reasons = dict[str, int]()
+    for reason, count in notes.reasons.items():
+        add_counts(reasons, {sanitize(reason): count})
+    return replace(item, notes=replace(notes, reasons=reasons))

@@ -4,6 +4,8 @@ A command can be rejected when it is applied, in which case every master rejects
 clock, so the safety of a job never depends on them.
 """
 
+from typing import cast
+
 import msgspec
 
 from jobrunner.master.external_locks.table import ExternalLockResponse
@@ -11,6 +13,7 @@ from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.locks import AnyOperation
+from jobrunner.protocol.rpc.levels import for_level
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
 from jobrunner.support.format_versions import newer_format, other_release
@@ -21,7 +24,7 @@ from jobrunner.support.settings.structs import NotificationEvent
 # releases would not recognize a command or would apply it differently. The leader raises it once all masters are ready.
 #   2  `SubmitJob.output_table`, `RunInTurn`, and what is deleted from a full disk (see apply/disk_space.py)
 #   3  lists of different fixed sizes have a common type (see support/spec/column_types.py), and a model on a GPU never
-#      pauses (see `StageRecord.is_ahead`)
+#      pauses (see `StageRecord.is_ahead`), and the fields that structs name in LEVEL_3_FIELDS
 LEVEL = 3
 
 
@@ -376,8 +379,8 @@ def at_level(command: AnyCommand, level: int) -> AnyCommand:
     """Return a command without the fields of higher levels, at which a master that is not upgraded yet would stop."""
     if level < 2 and isinstance(command, Submit):
         job = msgspec.structs.replace(command.job, output_table="")
-        return msgspec.structs.replace(command, job=job)
-    return command
+        command = msgspec.structs.replace(command, job=job)
+    return cast(AnyCommand, for_level(command, level))
 
 
 def encode_entry(entry: CommandEntry) -> bytes:

@@ -11,16 +11,17 @@ from msgspec.structs import replace
 
 from jobrunner.master.apply.access import excluded_workers
 from jobrunner.master.leader.reconciler import WorkerReconciler
-from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord
 from jobrunner.master.views.pages import page_of
+from jobrunner.master.views.time_left import time_left
 from jobrunner.master.views.timeline import timeline_of
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, with_wait_reason
 from jobrunner.protocol import client as client_protocol
 from jobrunner.protocol.advice import advise, has_large_partition
 from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
+from jobrunner.protocol.progress import progress_of, step_name
 from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.run_report import RunOutcome, make_report
 from jobrunner.protocol.status import (
@@ -42,40 +43,8 @@ from jobrunner.support.error_text import shorten
 from jobrunner.support.ids import SessionId
 from jobrunner.support.system.clock import rfc3339
 
-# --- remaining time --------------------------------------------------------------------------------------------------
-# The estimate is a range, based on the durations of finished tasks. It is withheld until every remaining stage has
-# enough finished tasks, and while the job has no slot, because a wrong estimate is worse than none.
-
-# Finished tasks required per stage, or half the tasks of a smaller stage.
-FINISHED_MIN = 10
-
-# The remaining tasks may be slower than the finished ones by this factor.
-_SLOWDOWN_MAX = 1.3
-
-
-def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
-    """Estimate the range of a job's remaining time in milliseconds, given its current number of slots."""
-    unfinished = [stage for stage in job.stages.values() if not stage.complete]
-    if job.phase != JobPhase.RUNNING or not unfinished or not slots:
-        return None
-    low_ms = 0.0
-    high_ms = 0.0
-    for stage in unfinished:
-        finished_count = sum(stage.run_times)
-        if finished_count < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
-            return None
-
-        # The last tasks may be the last because they are much larger than the others.
-        if not stage.open_count:
-            return None
-
-        mean_ms = stage.run_ms / finished_count
-        # Assume that the running tasks are half done.
-        work_ms = mean_ms * (stage.open_count + len(stage.running) / 2) / slots
-        low_ms += work_ms
-        # The last task may run alone.
-        high_ms += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)
-    return int(low_ms), int(high_ms)
+# `JobStatus.left_s` reaches this share of the estimate to either side.
+_LEFT_MARGIN = 0.25
 
 
 def _quantile_ms(run_times: Sequence[int], quantile: float) -> int:
@@ -125,7 +94,6 @@ def job_status(
         base_job_status(job.submit, job.tally, job.state, stages),
         cleaned_up=job.cleaned_up,
         version=job.version,
-        written=job.written,
         lock=external_lock_status(state, job),
         undelivered=tuple(sorted({pending.sink for pending in state.outbox.pending.get(job.submit.job, ())})),
     )
@@ -134,9 +102,7 @@ def job_status(
         status = _with_outcome(status, job)
     if (reason := wait_reason(state, job, workers)) is not None:
         status = with_wait_reason(status, reason)
-    if (time_range := time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0))) is not None:
-        low_ms, high_ms = time_range
-        status = replace(status, left_s=(low_ms / 1000, high_ms / 1000))
+    status = _with_progress(status, state, job, max(now_ms, state.at_ms))
 
     if in_list:
         brief_stages = [
@@ -147,6 +113,18 @@ def job_status(
 
     status = replace(status, skew=_skew(job), excluded=excluded_workers(job))
     return replace(status, advice=advise(status, timeline_of(state, job, now_ms), slow_function))
+
+
+def _with_progress(status: JobStatus, state: MasterState, job: JobRecord, now_ms: int) -> JobStatus:
+    progress = progress_of(job.submit, job.tally, status.stages)
+    left = time_left(state, job, now_ms)
+    if left is None:
+        return replace(status, progress=progress)
+    progress = replace(progress, left_s=round(left.seconds, 1))
+    if left.stage is not None:
+        return replace(status, progress=replace(progress, left_step=step_name(job.submit, left.stage)))
+    low_s, high_s = (round(left.seconds * (1 + sign * _LEFT_MARGIN), 1) for sign in (-1, 1))
+    return replace(status, progress=progress, left_s=(low_s, high_s))
 
 
 def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
@@ -172,8 +150,8 @@ def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
         )
     if report.outcome is not RunOutcome.COMMITTED:
         # The job's files were discarded.
-        return replace(status, report=report, written=client_protocol.OutputTotals())
-    return replace(status, report=report)
+        return replace(status, report=report)
+    return replace(status, report=report, written=job.written)
 
 
 def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:

@@ -76,6 +76,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
     address: str = ""  # A calling master's listen address, for servers that do not know it yet.
     # The caller's consensus protocol and commit quorum, which are checked only for masters.
     consensus: tuple[str, int] = ("raft", 0)
+    level: int = 2  # See levels.py. Releases before 0.3.0 do not send it.
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
@@ -84,6 +85,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
     role: str
     identity: str
     name: str
+    level: int = 2
 
 
 class Rejection(msgspec.Struct, frozen=True, tag="rejection", tag_field="type"):

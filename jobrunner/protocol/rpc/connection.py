@@ -32,6 +32,7 @@ from jobrunner.protocol.rpc.channel import (
     Request,
     remote_error,
 )
+from jobrunner.protocol.rpc.levels import MESSAGE_LEVEL, for_level
 from jobrunner.protocol.rpc.tokens import Grant
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
@@ -114,6 +115,7 @@ class Peer(msgspec.Struct, frozen=True):
     address: str
     listen_address: str = ""  # A master's advertised listen address.
     grant: Grant | None = None  # The user, role and expiry in a client's personal token, if it has one.
+    level: int = MESSAGE_LEVEL  # See levels.py.
 
     def __str__(self) -> str:
         return f"{self.name or self.role} at {self.address}"
@@ -226,7 +228,7 @@ class Connection:
         """Send a request. Return its id (for `forget`) and a future for the reply. Raises the same errors as `call`."""
         if not self._open:
             raise ClusterUnavailable(f"the connection to {self.peer} is closed")
-        call = self._channel.call(message, now=self._clock.now(), timeout_s=timeout_s)
+        call = self._channel.call(for_level(message, self.peer.level), now=self._clock.now(), timeout_s=timeout_s)
         future: asyncio.Future[msgspec.Struct] = self._loop.create_future()
         self._futures[call] = future
         self._flush()
@@ -418,7 +420,7 @@ class Connection:
             if isinstance(outcome, JobrunnerError):
                 queued = self._channel.fail(request, outcome)
             else:
-                queued = self._channel.reply_to(request, outcome)
+                queued = self._channel.reply_to(request, for_level(outcome, self.peer.level))
         except SpecError as error:
             logger.warning("%s from %s: %s", type(message).__name__, self.peer, error)
             queued = self._channel.fail(request, error)

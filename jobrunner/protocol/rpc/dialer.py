@@ -28,6 +28,7 @@ from jobrunner.protocol.rpc.channel import (
 )
 from jobrunner.protocol.rpc.connection import Connection, Peer, RejectingHandler
 from jobrunner.protocol.rpc.hosts import open_stream
+from jobrunner.protocol.rpc.levels import MESSAGE_LEVEL
 from jobrunner.protocol.rpc.tls import Certificates, client_certificates, client_context
 from jobrunner.protocol.rpc.token_guard import TLS_ADVICE, PeerOfOtherUser, UntrustedPeer, check_transport
 from jobrunner.protocol.rpc.tokens import claims_of
@@ -148,6 +149,7 @@ async def connect(
         expects=expects,
         address=listen_address,
         consensus=consensus,
+        level=MESSAGE_LEVEL,
     )
 
     try:
@@ -164,7 +166,7 @@ async def connect(
             raise Denied(str(error), address=address) from None
         raise
 
-    peer = Peer(welcome.role, welcome.identity, welcome.name, address)
+    peer = Peer(welcome.role, welcome.identity, welcome.name, address, level=welcome.level)
     handler = _Callbacks(decode, on_push)
     connection = Connection(wire, peer, handler=handler, settings=settings)
     connection.start()

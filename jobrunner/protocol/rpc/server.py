@@ -36,6 +36,7 @@ from jobrunner.protocol.rpc.channel import (
     Welcome,
 )
 from jobrunner.protocol.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
+from jobrunner.protocol.rpc.levels import MESSAGE_LEVEL
 from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer, clients_max
 from jobrunner.protocol.rpc.tls import certificates_of, server_context
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, claims_of, refuse_other_format
@@ -104,7 +105,9 @@ class RpcServer:
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
 
-        self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
+        self._welcome = Welcome(
+            protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name, level=MESSAGE_LEVEL
+        )
         self._cluster_token = cluster_token.encode()
         self._signer = Signer(cluster_token)
         self._settings = settings
@@ -357,6 +360,7 @@ class RpcServer:
             address=address,
             listen_address=hello.address,
             grant=grant,
+            level=hello.level,
         )
 
     def _has_too_many_clients(self) -> bool:

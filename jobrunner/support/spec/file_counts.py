@@ -10,6 +10,10 @@ TASK_FILES_MAX = 3
 JOB_FILES_MAX = 20
 _FILES_SHOWN_MAX = 3
 
+# The number of error messages that get their own count, in a task and in a whole job.
+TASK_REASONS_MAX = 5
+JOB_REASONS_MAX = 40
+
 SKIPPED_PREFIX = "jobrunner: skipped: "  # Starts the line for a bad record in an attempt's log.
 
 # Names of counters.
@@ -48,6 +52,18 @@ def count_file(by_file: dict[str, int], file: str, count: int, *, files_max: int
     """Add to the count of a file, unless `files_max` other files are already counted."""
     if file in by_file or len(by_file) < files_max:
         by_file[file] = by_file.get(file, 0) + count
+
+
+def count_reason(by_reason: dict[str, int], reason: str, count: int, *, reasons_max: int = TASK_REASONS_MAX) -> None:
+    """Add to the count of an error message. Beyond `reasons_max` messages, new ones are counted by their kind."""
+    if reason not in by_reason and len(by_reason) >= reasons_max:
+        reason = kind_of(reason)
+    count_file(by_reason, reason, count, files_max=2 * reasons_max)
+
+
+def kind_of(reason: str) -> str:
+    """Return the start of an error message, such as "ValueError"."""
+    return reason.partition(": ")[0]
 
 
 def too_many_bad_records(counters: Mapping[str, int], by_file: Mapping[str, int], allowed: int) -> str:

@@ -6,6 +6,7 @@ Every report is in the replicated log, so each field has a limit, and an empty f
 """
 
 from collections.abc import Callable, Mapping, MutableMapping
+from typing import ClassVar
 
 import msgspec
 
@@ -111,6 +112,11 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     calls: dict[str, CallCounts] = {}  # By function: a Job's map, and dataset functions with `on_error` or the like.
     is_reused: bool = False  # The attempt copied the saved output of an earlier attempt instead of computing it.
     rerun_reason: str = ""  # Why the attempt could not use the saved output that it was meant to copy.
+    rows_read: int = 0  # The rows that it got from earlier stages.
+    carrier_rows: int = 0  # The rows in its block file that are no results, but carry kept records to a later stage.
+    reasons: dict[str, int] = {}  # The bad records by their error. See `file_counts.count_reason`.
+
+    LEVEL_3_FIELDS: ClassVar[dict[str, object]] = {"rows_read": 0, "carrier_rows": 0, "reasons": {}}
 
 
 # Returns an attempt's counters and notes. It is called once all user code has run, which may be during the last write.

@@ -95,9 +95,9 @@ def test_page_moves_to_a_master_that_stalled(cluster: LocalCluster, visit: Visit
         if reported_down:
             expect(page.get_by_role("alert")).to_contain_text("1 of 3 masters responded")
         cluster.kill_master(1)
-        probe = f"http://{cluster.masters[2].address}/livez"
+        probe = f"http://{cluster.masters[2].address}/proof"
         for _ in range(5):
-            page.wait_for_event("requestfailed", lambda request: request.url == probe)
+            page.wait_for_event("requestfailed", lambda request: request.url.startswith(probe))
     finally:
         cluster.resume(stalled)
     expect(page).not_to_have_url(visitor.url)
@@ -148,9 +148,7 @@ def test_page_does_not_move_to_a_dead_master(cluster: LocalCluster, visit: Visit
     page = visitor.open()
     expect(page.locator(".health")).to_contain_text("leader: master")
     cluster.pause(cluster.masters[0])  # So the page never hears that the others are down.
-    with page.expect_event(
-        "requestfailed", lambda request: request.url.endswith(f"{cluster.masters[2].address}/livez")
-    ):
+    with page.expect_event("requestfailed", lambda request: f"{cluster.masters[2].address}/proof" in request.url):
         for number in (2, 1, 0):
             cluster.kill_master(number)
     expect(page.get_by_role("alert")).to_contain_text("not responding")
@@ -163,18 +161,18 @@ def test_page_stops_looking_for_another_master(cluster: LocalCluster, visit: Vis
     visitor = visit(tolerated=LOSSES)
     page = visitor.open()
     expect(page.locator(".health")).to_contain_text("leader: master")
-    own_probe = f"{visitor.url}livez"
-    other_probe = f"http://{cluster.masters[2].address}/livez"
+    own_probe = f"{visitor.url}proof"
+    other_probe = f"http://{cluster.masters[2].address}/proof"
     cluster.pause(cluster.masters[0])
-    with page.expect_request(other_probe):
+    with page.expect_request(lambda request: request.url.startswith(other_probe)):
         for number in (2, 1, 0):
             cluster.kill_master(number)
 
     page.clock.set_system_time(time.time() + 120)
-    page.wait_for_event("request", lambda request: request.url == own_probe)
+    page.wait_for_event("request", lambda request: request.url.startswith(own_probe))
     requested = []
-    page.on("request", lambda request: requested.append(request.url))
+    page.on("request", lambda request: requested.append(request.url.partition("?")[0]))
     for _ in range(3):
-        page.wait_for_event("requestfailed", lambda request: request.url == own_probe)
+        page.wait_for_event("requestfailed", lambda request: request.url.startswith(own_probe))
     assert own_probe in requested
     assert other_probe not in requested

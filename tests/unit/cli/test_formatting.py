@@ -2,20 +2,21 @@
 
 import io
 import json
+import re
 import sys
-import time
+from itertools import count
 
 import msgspec
 import pytest
+from rich.console import Console
 
 from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
 from jobrunner.cli.output.formatting import cluster_object, cluster_text, job_summary_line, jobs_text, to_json
 from jobrunner.cli.output.formatting import status_text as text_of
-from jobrunner.client.launch.progress_bars import throughput_text
 from jobrunner.client.launch.progress_lines import progress_line
 from jobrunner.master.config import consensus_info
 from jobrunner.protocol.client import JobState
-from jobrunner.protocol.status import JobStatus, MasterInfo, TaskResources
+from jobrunner.protocol.status import FailureReason, JobProgress, JobStatus, MasterInfo, TaskResources
 from jobrunner.support.settings.structs import ClusterSection
 from jobrunner.support.system.clock import rfc3339
 from tests.support.fakes.cli import JOB, cluster_info, status_of
@@ -109,6 +110,7 @@ def test_status_json_matches_contract() -> None:
         "written": {"files": 0, "records": 0, "bytes": 0},
         "ahead": [],
         "left_s": None,
+        "progress": None,
         "lock": None,
         "excluded": [],
         "version": 1,
@@ -231,9 +233,11 @@ def test_plain_display_rate_limits_progress_lines() -> None:
 
 def test_live_display_renders_every_state() -> None:
     """It is only used on a terminal, so other tests do not exercise it."""
-    with LiveDisplay(sys.stderr) as display:
-        for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTING, JobState.COMMITTED):
-            display.show(changed(status_of(state), done=3 if state is JobState.COMMITTED else 1))
+    states = (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTING, JobState.COMMITTED)
+    statuses = [changed(status_of(state), done=3 if state is JobState.COMMITTED else 1) for state in states]
+    for shown in range(1, len(statuses) + 1):
+        stage = statuses[shown - 1].stages[0]
+        assert re.search(rf"^{stage.name} .* {stage.done}/{stage.tasks} ", drawn(*statuses[:shown]), re.MULTILINE)
 
 
 def test_status_shows_requested_resources() -> None:
@@ -248,16 +252,42 @@ def test_live_display_escapes_what_others_write_to_stderr(capfd: pytest.CaptureF
     assert r"a\x1b[7m" in capfd.readouterr().err
 
 
-def test_rate_and_time_left_ignore_reused_tasks() -> None:
-    status = msgspec.structs.replace(status_of(JobState.RUNNING), counters={"input.bad_records": 2})
-    stage = msgspec.structs.replace(status.stages[-1], tasks=20, done=12, reused=8, running=2, input_rows=1200)
-    assert throughput_text(status, stage, 10) == "1,200 records, 40.0/s, 2 bad records, about 20 s left"
+PAID = JobProgress(
+    step="map(ask)", rows_done=1270, rows_total=6000, left_s=81.4, left_step="map(ask)", failed_rows=30,
+    reasons=(FailureReason("OSError: busy", 24), FailureReason("ValueError: 7", 6, is_example=True)),
+    reused_tasks=27, reused_of=60, cache_hits=1000, cache_calls=270,
+)  # fmt: skip
 
 
-@pytest.mark.parametrize(("done", "shows_time_left"), [(18, True), (19, False)])
-def test_time_left_is_hidden_once_no_task_waits(done: int, shows_time_left: bool) -> None:
-    status = status_of(JobState.RUNNING)
-    stage = msgspec.structs.replace(status.stages[-1], tasks=20, done=done, running=1)
-    with LiveDisplay(sys.stderr, started_at={stage.name: time.monotonic() - 10}) as display:
-        display.show(msgspec.structs.replace(status, stages=[stage]))
-    assert ("left" in display._throughput) == shows_time_left
+def test_all_displays_show_the_same_progress() -> None:
+    status = msgspec.structs.replace(status_of(JobState.RUNNING), progress=PAID)
+    plain = io.StringIO()
+    PlainDisplay(plain).show(status)
+    summary = (
+        "1,270 of 6,000 rows done in map(ask); about 1 min 21 s left in this step; 30 rows failed; "
+        "27 of 60 tasks reused; 1,000 from the cache, 270 called"
+    )
+    for text in (plain.getvalue(), drawn(status), text_of(status)):
+        assert summary in text
+        assert "24 rows: OSError: busy" in text
+        assert "6 rows, such as: ValueError: 7" in text
+
+
+def test_log_repeats_reasons_only_if_one_is_new() -> None:
+    plain = io.StringIO()
+    display = PlainDisplay(plain, now=count(0, 10).__next__)
+    for rows in (1, 2):
+        progress = JobProgress(rows_done=rows, reasons=(FailureReason("OSError: busy", rows),))
+        display.show(msgspec.structs.replace(status_of(JobState.RUNNING), progress=progress))
+    assert "2 rows done" in plain.getvalue()
+    assert plain.getvalue().count("busy") == 1
+
+
+def drawn(*statuses: JobStatus) -> str:
+    """Return the live display's text after these statuses."""
+    with LiveDisplay(io.StringIO()) as display:
+        for status in statuses:
+            display.show(status)
+        screen = io.StringIO()
+        Console(file=screen, width=200).print(display._live.renderable)
+    return screen.getvalue()

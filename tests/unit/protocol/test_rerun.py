@@ -37,7 +37,30 @@ def test_command_resumes_if_it_can(given: str, offered: str) -> None:
 def test_command_that_would_differ_is_not_offered(words: list[str]) -> None:
     submitted = mask_command([*RUN, *words])
     for command in (submitted, escape_controls(submitted)):
-        assert rerun_of(command, []) == Rerun(None, "--resume")
+        rerun = rerun_of(command, [])
+        assert (rerun.command, rerun.resume_option) == (None, "--resume")
+        assert rerun.obstacle
+
+
+@pytest.mark.parametrize(
+    "param",
+    ["max_tokens=100", "token_budget=4096", "tokenizer=bert", "prompt=Continue... please", "end=...", r"sep=\x01"],
+)
+def test_ordinary_parameter_keeps_the_command(param: str) -> None:
+    words = [*RUN, "--param", param]
+    assert rerun_of(escape_controls(mask_command(words)), []).command == shlex.join([*words, "--resume"])
+
+
+@pytest.mark.parametrize("param", ["token=123456", "api_token=1234", "max_tokens=abcDEF", "tokens_pin=1234"])
+def test_token_is_still_a_secret(param: str) -> None:
+    assert rerun_of(mask_command([*RUN, "--param", param]), []).obstacle == "its command has a secret"
+
+
+def test_script_offers_its_command_unless_it_has_a_secret() -> None:
+    script = "cd '/my jobs' && python etl.py --max-tokens 100"
+    assert rerun_of(script, []) == Rerun(script, "resume=True")
+    masked = "cd /jobs && " + mask_command(["python", "etl.py", "--password", "x"])
+    assert rerun_of(masked, []) == Rerun(None, "resume=True", "its command has a secret")
 
 
 def test_job_whose_code_names_a_pipe_has_no_command() -> None:

@@ -29,8 +29,8 @@ def report(
     )
 
 
-def test_empty_notes_take_one_byte_of_log() -> None:
-    assert len(msgspec.msgpack.encode(AttemptNotes())) == 1
+def test_empty_notes_take_three_bytes_of_log() -> None:
+    assert len(msgspec.msgpack.encode(AttemptNotes())) == 3
 
 
 def test_job_lists_bounded_number_of_files_but_counts_all_records() -> None:

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
+from jobrunner.cluster.web.access.proof import proof_response
 from jobrunner.protocol.rpc.address import ip_of, split_address
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.support.errors import Denied
@@ -50,7 +51,7 @@ class Authorizer:
 
     `host_names` are the names, with or without a port, by which browsers may reach this process. `generation` returns a
     user's token generation, a number that increases each time the user's tokens are revoked. It may raise
-    ClusterUnavailable.
+    ClusterUnavailable. A new `session_salt` ends all sessions of browsers.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class Authorizer:
         cluster_token: str,
         host_names: Iterable[str],
         generation: Callable[[str], Awaitable[int]],
+        session_salt: str = "",
         wall: Callable[[], float] = time.time,
     ) -> None:
         self.signer = Signer(cluster_token)
@@ -69,6 +71,7 @@ class Authorizer:
         # Cookies are shared across a host's ports, so each cluster needs its own cookie name.
         self.cookie = f"jobrunner-{cluster_id[:8]}"
         self._cluster_token = cluster_token.encode()
+        self._session_salt = session_salt
 
     def check_host(self, headers: Mapping[str, str]) -> None:
         """Raise Denied if the Host header is an unknown name. Browsers always send this header."""
@@ -106,8 +109,12 @@ class Authorizer:
 
     def secret_of(self, cookie: str) -> str:
         """Return the value of the header SESSION_SECRET that belongs to a cookie."""
-        text = f"jobrunner session {cookie}"
+        text = f"jobrunner session{self._session_salt} {cookie}"
         return hmac.digest(self._cluster_token, text.encode(errors="surrogateescape"), "sha256").hex()
+
+    def prove(self, query: Mapping[str, str], port: int) -> dict[str, object]:
+        """Respond to a page that asks whether this is still its cluster. See proof.py."""
+        return proof_response(self._cluster_token, query, port)
 
     async def caller_of_token(self, token: str) -> Caller:
         """Return the caller identified by the cluster token or an access token. Raises Denied."""

@@ -144,12 +144,13 @@ class App:
             assert isinstance(result, TextResponse)
             return _text_response(route.response, result)
 
-        return await self._cached(request, route, handle)
+        return await self._cached(request, route, caller, handle)
 
     async def _cached(
         self,
         request: web.Request,
         route: Route,
+        caller: Caller,
         handle: Callable[[], Awaitable[msgspec.Struct | TextResponse | StreamResult]],
     ) -> web.Response:
         """Return the result of `handle` as JSON, or a sufficiently recent cached response."""
@@ -168,9 +169,10 @@ class App:
                 body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
             return EncodedResponse(body, headers)
 
-        # Responses do not depend on the caller's identity.
+        # A response may depend on the caller's role, but not on who the caller is.
         if route.method == "GET" and min_index.isdecimal():
-            encoded = await self._cache.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
+            key = f"{caller.role} {accepts_gzip} {request.path_qs}"
+            encoded = await self._cache.get(key, int(min_index[:19]), make)
         else:
             encoded = await make()
         headers = {"Cache-Control": "no-store", **encoded.headers}

@@ -160,9 +160,14 @@ async def get_job(source: ApiBackend, params: JobPath, caller: Caller) -> JobSta
 
 
 async def get_rerun(source: ApiBackend, params: JobPath, caller: Caller) -> Rerun:
-    """Get the command that runs a failed or killed job again."""
-    job = await get_job(source, params, caller)
-    return rerun_of(job.command, job.sources)
+    """Get the command that runs a failed or killed job again.
+
+    The role view does not get the command of a script.
+    """
+    query = GetJob(params.id, stale=not params.fresh, wants_script=caller.role >= AccessRole.SUBMIT)
+    job = await call_masters(source, query, JobStatus)
+    rerun = rerun_of(job.command, job.sources)
+    return msgspec.structs.replace(rerun, cluster_options=source.cluster_options)
 
 
 class KillBody(Parameters, frozen=True):

@@ -25,6 +25,7 @@ class ApiBackend(Protocol):
 
     settings: Settings
     cluster_directory: Path | None  # Workers on this machine write their logs there.
+    cluster_options: str  # How a command of the page's user finds the cluster, such as "--dir /var/lib/jr".
     http: ClusterSession  # For requests to workers, with the cluster's credentials.
 
     async def call(self, message: Message) -> Message:

@@ -1,6 +1,6 @@
 """The HTTP front end for all requests from outside the cluster. Each reachable process has one HttpFrontEnd.
 
-request ──► host check ──► web UI files, probes (no role required)
+request ──► host check ──► web UI files, probes, proof (no role required)
                        └─► origin check ──► login
                                         └─► role check ──► the process's handler: REST, metrics
 
@@ -19,6 +19,7 @@ from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import AUTHORIZER, READS, Authorizer, Caller
 from jobrunner.cluster.web.access.login import LOGIN, TICKETS, Login
+from jobrunner.cluster.web.access.proof import PROOF
 from jobrunner.cluster.web.static_files import StaticFile, read_static_files
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.rpc.address import join_address
@@ -32,7 +33,7 @@ from jobrunner.support.settings.structs import WebSection
 HEADERS = {
     # User content cannot inject scripts, styles or external URLs, even if the web UI has a bug.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
-    "connect-src 'self' http://127.0.0.1:*/livez http://localhost:*/livez; "
+    "connect-src 'self' http://127.0.0.1:*/proof http://localhost:*/proof; "
     "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -100,6 +101,8 @@ class HttpFrontEnd:
         if request.method in READS:
             if path in ("/livez", "/readyz"):
                 return self._probe(request)
+            if path == PROOF:
+                return self._prove(request)
             if self._files is None:
                 self._files = await asyncio.to_thread(read_static_files)  # Too slow for a master's event loop.
             if path in self._files:
@@ -132,9 +135,15 @@ class HttpFrontEnd:
             lines = [f"{check.name}: {_verdict(check.ok)}" for check in checks]
         else:
             lines = [_verdict(is_ok)]
-        # A page asks another master whether it is alive before it moves there.
-        headers = {"Access-Control-Allow-Origin": "*"} if request.path_qs == "/livez" else {}
-        return web.Response(status=200 if is_ok else 503, text="\n".join(lines) + "\n", headers=headers)
+        return web.Response(status=200 if is_ok else 503, text="\n".join(lines) + "\n")
+
+    def _prove(self, request: web.Request) -> web.Response:
+        if "challenge" in request.query and not all(check.ok for check in self._health() if check.critical):
+            raise ClusterUnavailable("this server is not live")
+        _, port, *_ = request.get_extra_info("sockname", ("", 0))
+        # A page also asks another master, before it moves there.
+        headers = {"Access-Control-Allow-Origin": "*"}
+        return web.json_response(self._authorizer.prove(request.query, port), headers=headers)
 
 
 def _verdict(is_ok: bool) -> str:

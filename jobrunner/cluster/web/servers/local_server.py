@@ -25,9 +25,11 @@ class ClientBackend:
         cluster_id: str,
         settings: Settings,
         cluster_directory: Path | None = None,
+        cluster_options: str = "",
     ) -> None:
         self.settings = settings
         self.cluster_directory = cluster_directory
+        self.cluster_options = cluster_options
         self.masters = connect_masters(addresses, cluster_id=cluster_id, cluster_token=cluster_token, settings=settings)
         self.http = self.masters.session
 

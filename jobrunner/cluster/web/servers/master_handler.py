@@ -1,12 +1,14 @@
 """The web UI and REST API on a master. Any master serves requests, forwarding to the leader only when necessary."""
 
 import contextlib
+import shlex
 from pathlib import Path
 
 from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
 from jobrunner.cluster.web.access.run_link import RUN_USER, run_ticket
+from jobrunner.cluster.web.access.session_salt import read_session_salt
 from jobrunner.cluster.web.api.app import App
 from jobrunner.cluster.web.api.source import read_log
 from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
@@ -30,6 +32,7 @@ class MasterBackend:
     def __init__(self, parts: MasterParts) -> None:
         self.settings = parts.config.settings
         self.cluster_directory: Path | None = parts.config.directory.parent
+        self.cluster_options = shlex.join(["--dir", str(parts.config.directory.parent.absolute())])
         self.http = parts.http
         self._parts = parts
         self._leader: MasterClient | None = None
@@ -97,6 +100,7 @@ class MasterWebHandler:
             cluster_token=parts.config.cluster_token,
             host_names=[*settings.web.hosts.split(","), roster.own_address, *roster.other_addresses()],
             generation=parts.master.token_generation,
+            session_salt=read_session_salt(parts.config.directory.parent),
         )
         self._app = App(self._source)
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)

@@ -1,5 +1,7 @@
 // The REST client and the event stream.
 
+import { identityAt } from "./proof.js";
+
 let lastEventId = ""; // Lets the master serve a cached response that is at least this recent.
 
 // An API error with a user-facing message. `status` is 0 if there was no response.
@@ -14,7 +16,6 @@ export class Problem extends Error {
 const READ_TIMEOUT_MS = 10_000;
 const WRITE_TIMEOUT_MS = 30_000; // A write may have to wait for an election.
 const STREAM_TIMEOUT_MS = 35_000; // An idle stream has a comment every 15 s.
-const PROBE_TIMEOUT_MS = 2000;
 
 const PREFIX = new URL(".", document.baseURI).pathname; // A proxy may serve several clusters from one origin.
 
@@ -30,8 +31,27 @@ function keepSecret(secret) {
   try { localStorage.setItem(SECRET_KEY, secret); } catch { unstoredSecret = secret; }
 }
 
+// After a lost connection, another program may have the port. It must get neither the cookie nor the secret.
+let lossCount = 0, provenAt = 0; // The server is trusted while these are equal.
+
+export const isTrusted = () => provenAt === lossCount;
+
+async function checkServer() {
+  while (!isTrusted()) {
+    const losses = lossCount;
+    const identity = await identityAt(document.baseURI);
+    if (identity === "other") throw new Problem(0, "another program responds at this address; open the web UI again with `jobrunner ui`");
+    if (identity === "none") throw notResponding(STOPPED_ADVICE);
+    provenAt = Math.max(provenAt, losses);
+  }
+}
+
+const STOPPED_ADVICE = "if the cluster is stopped, start it with `jobrunner cluster up`";
+const notResponding = (advice) => new Problem(0, `the server of this page is not responding; ${advice}`);
+
 // Send a request, and return the response's {headers, blob}. With `onText`, pass the body to it as it arrives instead.
-async function request(path, { body, headers, onText, timeoutMs = body ? WRITE_TIMEOUT_MS : READ_TIMEOUT_MS } = {}) {
+async function request(path, { method = "POST", body, headers, onText, timeoutMs = body ? WRITE_TIMEOUT_MS : READ_TIMEOUT_MS } = {}) {
+  await checkServer();
   const controller = new AbortController();
   let timer, response;
   const extendTimeout = () => {
@@ -43,7 +63,7 @@ async function request(path, { body, headers, onText, timeoutMs = body ? WRITE_T
     extendTimeout();
     response = await fetch(path, {
       signal: controller.signal,
-      ...body && { method: "POST", body: JSON.stringify(body) },
+      ...body && { method, body: JSON.stringify(body) },
       headers: { "jobrunner-session": sessionSecret(), ...lastEventId && { "jobrunner-index": lastEventId },
                  ...body && { "Content-Type": "application/json" }, ...headers },
     });
@@ -54,8 +74,8 @@ async function request(path, { body, headers, onText, timeoutMs = body ? WRITE_T
       else chunks.push(chunk.value);
     }
   } catch {
-    const advice = body ? "check whether the action took effect before you repeat it" : "if the cluster is stopped, start it with `jobrunner cluster up`";
-    throw new Problem(0, `the server of this page is not responding; ${advice}`);
+    lossCount += 1;
+    throw notResponding(body ? "check whether the action took effect before you repeat it" : STOPPED_ADVICE);
   } finally {
     clearTimeout(timer);
     controller.abort();
@@ -103,9 +123,10 @@ export async function adopt(secret) {
   if (identity.role !== "none") keepSecret(secret);
 }
 
-// Whether jobrunner responds at `base`. Another program may have taken a dead master's port.
-export const isAlive = (base) => fetch(`${base}livez`, { credentials: "omit", signal: AbortSignal.timeout(PROBE_TIMEOUT_MS) })
-  .then(async (response) => (await response.text()) === "ok\n").catch(() => false);
+export async function logout() {
+  await request("login", { method: "DELETE", body: {} });
+  keepSecret("");
+}
 
 // Browsers limit the connections per host, so one tab reads the events and broadcasts them to the others. When it
 // closes, another one takes over.
@@ -124,6 +145,7 @@ export function follow(listener) {
   };
   const dispatch = (kind, data, id = "") => {
     lastEventId = id;
+    if (kind === "lost") lossCount += 1; // A server that stops in an orderly way ends the stream without an error.
     listener(kind, data);
   };
   channel.onmessage = ({ data: [kind, data, id] }) => {

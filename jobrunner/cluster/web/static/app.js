@@ -4,11 +4,12 @@
 //                  ▲ on events, or by polling if there is no event stream
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
-import { adopt, follow, get, getCluster, identify, isAlive, login, Problem, sessionSecret } from "./api.js";
+import { adopt, follow, get, getCluster, identify, isTrusted, login, logout, Problem, sessionSecret } from "./api.js";
 import { go, href, read } from "./address.js";
 import { setUtc } from "./format.js";
 import { head, outage } from "./head.js";
 import { listen } from "./keys.js";
+import { identityAt } from "./proof.js";
 import * as attempt from "./attempt.js";
 import * as cluster from "./cluster.js";
 import * as job from "./job.js";
@@ -21,11 +22,14 @@ const POLL_MS = 5000; // Polling interval of the header, and of views without an
 const HEAD_MS = 2000; // Minimum interval between reloads of the header.
 const FAILOVER_MS = 60_000; // How long to look for another master. Later on, their ports may belong to other programs.
 const SHORT_ID = /^j-\w{1,25}$/i;
+const RUN_USER = "run"; // Whoever has signed in with the link of a plain `jobrunner run`.
+const RUN_ENDED = "This run has ended, and its temporary cluster with it. Its terminal shows the outcome.";
 const CACHED_MAX = 20; // Views cached for the browser's back button.
 
 const cache = new Map(); // URL -> data.
 let route, view, data, problem, nextRefreshAt = 0, isLoading = false, refreshAgain = false, timer, streaming = false, loginError = "", frame = null;
 let headAt = 0, headTimer = null, isHeadLoading = false, reloadsHead = false, headProblem = null, actionProblem = null;
+let heardAt = Date.now(); // When the server last responded.
 let failoverDeadline = null, isMoving = false;
 let session = { cluster: null, role: "view", user: "" };
 
@@ -60,7 +64,8 @@ async function refresh() {
   const began = Date.now();
   let respondedAt = null;
   const put = (change) => {
-    respondedAt ??= Date.now();
+    heardAt = Date.now();
+    respondedAt ??= heardAt;
     updaterOf(target)(change);
   };
   loadHead();
@@ -112,15 +117,15 @@ function loadHead() {
 // Move to another master of this host, for which the cookie is valid too. `jobrunner ui` and proxies do their own failover.
 async function failOver() {
   const masters = session.cluster?.masters ?? [];
-  if (!masters.some((master) => master.address === location.host) || await isAlive("")) return;
+  if (!masters.some((master) => master.address === location.host) || await identityAt(document.baseURI) === "ours") return;
   failoverDeadline ??= Date.now() + FAILOVER_MS;
   if (Date.now() > failoverDeadline) return;
 
   const others = masters.filter(({ address }) => address !== location.host && address.startsWith(`${location.hostname}:`));
   const up = others.filter(({ role }) => role !== "down");
   const candidates = up.length ? up : others; // After a stall of this host, the last status may wrongly list all as down.
-  const alive = await Promise.all(candidates.map(({ address }) => isAlive(`http://${address}/`)));
-  const next = candidates[alive.indexOf(true)];
+  const identities = await Promise.all(candidates.map(({ address }) => identityAt(`http://${address}/`)));
+  const next = candidates[identities.indexOf("ours")];
   if (!next || isMoving) return;
 
   isMoving = true; // Otherwise each further try would abort a slow page load, and start it again.
@@ -133,15 +138,18 @@ function draw() {
 }
 
 function paint() {
-  const now = Date.now();
+  // Without a server, the page cannot know what has happened since, so its clocks stop.
+  const isLost = problem?.status === 0;
+  const now = isLost ? heardAt : Date.now();
   const name = view.title(data, route);
   document.title = `${name} · jobrunner`;
   const failed = actionProblem ?? problem ?? headProblem;
-  const message = failed?.message ?? outage(session.cluster);
+  const hasRunEnded = failed?.status === 0 && session.user === RUN_USER;
+  const message = hasRunEnded ? RUN_ENDED : failed?.message ?? outage(session.cluster);
   const body = (problem ?? headProblem)?.status === 401 ? signIn() : html`
     ${message ? html`<p class="problem" role="alert">${message}</p>` : nothing}
-    ${view.view(data, route, { now, put: updaterOf(data), reload: refresh, ...session })}`;
-  render(html`${head(route, headProblem ? {} : session)}<main id="main" tabindex="-1">${body}</main>`, document.body);
+    ${view.view(data, route, { now, isLost, put: updaterOf(data), reload: refresh, ...session })}`;
+  render(html`${head(route, headProblem ? {} : session, signOut)}<main id="main" tabindex="-1">${body}</main>`, document.body);
 }
 
 const signIn = () => html`
@@ -167,10 +175,16 @@ async function signInWith(request) {
   if (route) refresh();
 }
 
+async function signOut() {
+  await logout();
+  location.reload(); // It also drops the cached views, and the event stream.
+}
+
 // The URL's fragment may hold a ticket (t), or the secret of a session at another master (s).
 async function signInFromLink() {
   const [, kind, value] = /^#([ts])=(.+)/.exec(location.hash) ?? [];
   if (!kind) return;
+  if (!isTrusted()) return location.reload(); // The link is for the server that has the address now.
   history.replaceState(null, "", location.pathname + location.search);
   await signInWith(kind === "t" ? login({ ticket: value }) : adopt(value));
 }

@@ -9,6 +9,7 @@ import { cause, fileName, LIVE, LOST_ENDS, origin, seconds, task } from "./words
 import "./log.js";
 
 const STREAMS = ["stdout", "stderr"];
+const COMMIT_TASKS = ["setup", "publish", "retract", "cleanup"];
 const FIRST_BYTES = 262144; // The start of a longer log is loaded on demand.
 
 export const events = new Set(["job", "jobs", "history"]);
@@ -22,6 +23,7 @@ export async function load(route, put, data) {
   const selected = number === undefined ? page.attempts.findLast((attempt) => attempt.state === "done") ?? page.attempts.at(-1)
     : page.attempts.find((attempt) => attempt.attempt.endsWith(`/${number}`));
   put({ job, attempts: page.attempts, selected, number });
+  if (selected?.message && !data.rerun) put({ rerun: await get(`${path}/rerun`) });
   if (selected) await loadLogs(selected, put, data, { isWhole: false });
 }
 
@@ -51,8 +53,7 @@ export function view(data, route, { now, put }) {
   const { job, selected, attempts } = data;
   if (!job) return nothing;
   const crumb = html`<p class="crumb"><a href=${href({ job: job.id })}>${job.name}</a></p>`;
-  if (!selected) return html`${crumb}<h1>${route.attempt}</h1><p class="empty">${number(route) === undefined && LIVE.has(job.state)
-    ? "This task has not started." : "This attempt is no longer retained. The masters keep only winning attempts and recent failures."}</p>`;
+  if (!selected) return html`${crumb}<h1>${route.attempt}</h1><p class="empty">${whyMissing(job, route, attempts)}</p>`;
   const isLost = LOST_ENDS.has(selected.state);
   const code = origin(selected.traceback);
   const end = selected.ended_at ? Date.parse(selected.ended_at) : selected.state === "running" ? now : null;
@@ -63,7 +64,7 @@ export function view(data, route, { now, put }) {
     ${selected.message && !isLost ? html`<section class="failure"><h2 tabindex="0">${selected.message}</h2>${facts([
       ["Record", failedRecord(selected)],
       ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}<span>${fileName(code.file)} line ${code.line}</span>`],
-      ["Debug", replayCommand(job, selected.attempt)]])}</section>` : nothing}
+      ["Debug", replayCommand(job, selected.attempt, data.rerun)]])}</section>` : nothing}
     ${facts([
       ["Cause", isLost && selected.message],
       ["Worker", html`${selected.worker_id === null ? "" : `${selected.worker_id} `}<small>${selected.worker || "gone"}</small>`],
@@ -74,7 +75,14 @@ export function view(data, route, { now, put }) {
     ${attempts.length > 1 ? section("Attempts of this task", others(job, attempts, selected)) : nothing}`;
 }
 
-const number = (route) => route.attempt.split("/")[2];
+function whyMissing(job, route, attempts) {
+  const [name, partition, number] = route.attempt.split("/");
+  const tasks = job.stages.find((stage) => stage.name === name)?.tasks ?? (COMMIT_TASKS.includes(name) ? 1 : 0);
+  if (Number(partition) >= tasks) return "This job has no such task.";
+  if (number === undefined) return LIVE.has(job.state) ? "This task has not started." : "This task has no retained attempt.";
+  const isLater = attempts.length && attempts.every((each) => Number(each.attempt.split("/").at(-1)) < Number(number));
+  return isLater ? "This task has no such attempt." : "This attempt is no longer retained. The masters keep only winning attempts and recent failures.";
+}
 
 function outcome({ state }) {
   if (state === "running" || state === "done") return stateMark(state);

@@ -126,7 +126,7 @@ export function phases({ job }) {
 }
 
 export function earlier({ job, runs }) {
-  const last = lastRuns(job, runs ?? []);
+  const last = lastRuns(job, [job, ...runs ?? []]);
   if (last.length < 2) return nothing;
   const rows = last.reverse().map(([run, took]) =>
     [html`<a href=${href({ job: run.id })}>${time(run.submitted_at)}</a>`, took, duration(took), run.id === job.id]);
@@ -134,10 +134,15 @@ export function earlier({ job, runs }) {
 }
 
 export function counters({ job }) {
-  const byFile = (label, counts) => Object.entries(counts).map(([file, count]) => [`${label} in ${file}`, count]);
-  const rows = [...Object.entries(job.counters), ...byFile("bad records", job.notes.bad_records),
+  // The masters count only the first few files.
+  const byFile = (label, counts, total) => {
+    const rows = Object.entries(counts).map(([file, count]) => [`${label} in ${file}`, count]);
+    const rest = total - rows.reduce((sum, [, count]) => sum + count, 0);
+    return rows.length && rest > 0 ? [...rows, [`${label} elsewhere`, rest]] : rows;
+  };
+  const rows = [...Object.entries(job.counters), ...byFile("bad records", job.notes.bad_records, job.counters["input.bad_records"]),
     ...Object.entries(job.notes.failed_calls).map(([name, calls]) => [`records for which ${name} failed`, calls.failed]),
-    ...byFile("undecodable lines", job.notes.undecodable_lines)];
+    ...byFile("undecodable lines", job.notes.undecodable_lines, job.counters["input.undecodable_lines"])];
   return rows.length ? section("Counters", pairs(rows.map(([name, value]) => [name, counted(value)]))) : nothing;
 }
 

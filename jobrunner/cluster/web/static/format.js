@@ -35,13 +35,8 @@ export function duration(seconds) {
   return units.slice(first, first + 2).filter(([number]) => number).map(([number, unit]) => `${number} ${unit}`).join(" ");
 }
 
-// "10–14 s", from seconds.
-export function range([low, high]) {
-  const [from, to] = [low, high].map((seconds) => duration(Math.max(1, Math.round(seconds))).replace(".0 ", " "));
-  if (from === to) return to;
-  const unit = to.split(" ").at(-1);
-  return from.split(" ").length === 2 && from.endsWith(` ${unit}`) ? `${from.split(" ")[0]}–${to}` : `${from} – ${to}`;
-}
+// An estimate has no fractions of a second.
+export const about = (seconds) => `about ${duration(Math.max(1, Math.round(seconds))).replace(".0 ", " ")}`;
 
 export const percent = (part) => `${Math.round(part * 100)} %`;
 

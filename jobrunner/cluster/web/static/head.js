@@ -30,7 +30,7 @@ function switchTheme() {
 
 export const switchZone = (route) => go(href({ ...route, tz: route.tz === "utc" ? "" : "utc" }), { replace: true });
 
-export function head(route, { cluster }) {
+export function head(route, { cluster }, signOut) {
   return html`
     <a class="skip" href="#main">Skip to content</a>
     <header class="head">
@@ -42,6 +42,7 @@ export function head(route, { cluster }) {
         <button type="button" class="quiet" title="Local time or UTC (t)" @click=${() => switchZone(route)}>${route.tz === "utc" ? "UTC" : "Local time"}</button>
         <button type="button" class="quiet" @click=${switchTheme}>${isDark() ? "Light" : "Dark"}</button>
         <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" @click=${help}>?</button>
+        ${cluster ? html`<button type="button" class="quiet" @click=${signOut}>Sign out</button>` : nothing}
       </span>
     </header>`;
 }
@@ -59,7 +60,8 @@ export function outage(cluster) {
 function health(cluster) {
   const live = cluster.workers.filter((worker) => worker.state !== "lost");
   const slots = live.reduce((sum, worker) => sum + worker.slots, 0);
-  const busy = live.reduce((sum, worker) => sum + worker.running, 0);
+  // A worker runs further attempts in the slots of those that wait for input.
+  const busy = live.reduce((sum, worker) => sum + Math.min(worker.running, worker.slots), 0);
   const leader = cluster.leader === null ? html`<strong class="bad">no leader</strong>` : `leader: master ${cluster.leader}`;
   const server = cluster.masters.find((master) => master.address === location.host);
   const behind = server ? Math.max(...cluster.masters.map((master) => master.commit_index)) - server.applied_index : 0;

@@ -3,18 +3,20 @@
 import { html, nothing } from "./lit-html/lit-html.js";
 import { get, post, Problem } from "./api.js";
 import { href } from "./address.js";
-import { bytes, count, duration, many, range } from "./format.js";
+import { bytes, count, duration, many } from "./format.js";
 import { advice, counters, earlier, functions, output, partitions, phases, running, sizes, history, timeline, traffic, unsuccessful } from "./details.js";
+import { RUNS_MAX } from "./jobs.js";
 import { bar, command, confirm, copyable, facts, failedRecord, replayCommand, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
-import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, slowAttempts, task, waiting, written } from "./words.js";
+import { attemptsOn, byOutcome, cached, excluded, failedRows, fileName, LIVE, origin, reason, reused, rowsDone, slowAttempts, task, timeLeft, waiting, written } from "./words.js";
 
 const TASKS_MAX = 65536; // The timeline of a larger job is loaded on demand.
 const SLOW_SHOWN_MAX = 3;
 const TASK_BYTES = 25; // Response size per task.
 const REDRAW_AFTER_PAGES = new Set([1, 8]); // Draw a large job's partial timeline after this many pages.
 const DETAILS_MS = 2000; // Minimum interval between reloads of a running job's details.
+const DETAILS_MS_MAX = 8000;
 const BACKOFF = 20; // The interval as a multiple of the last load time.
 
 export const events = new Set(["job", "jobs", "history"]);
@@ -40,12 +42,16 @@ export async function load(route, put, data) {
   await Promise.all([failed, rerun, drawn]);
   await Promise.all([
     fetchInto(`${path}/history`, (page) => ({ history: page.events, historyDropped: page.dropped })),
-    data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (page) => ({ runs: page.jobs })),
+    data.runs || fetchInto(`jobs?${earlierRunsQuery(job)}`, (page) => ({ runs: page.jobs })),
     job.report?.outcome !== "committed" || data.parts || fetchInto(`${path}/parts`, (page) => ({ parts: page.parts })),
   ]);
   if (data.wanted && !wanted) return; // The timeline was requested in the meantime; the next refresh loads it.
-  put({ loaded: job.version, loadAt: Date.now() + Math.max(DETAILS_MS, BACKOFF * (Date.now() - began)) });
+  put({ loaded: job.version, loadAt: Date.now() + Math.min(DETAILS_MS_MAX, Math.max(DETAILS_MS, BACKOFF * (Date.now() - began))) });
 }
+
+// The name is a glob, in which brackets make a character literal.
+const earlierRunsQuery = (job) =>
+  new URLSearchParams({ name: job.name.replace(/[[*?]/g, "[$&]"), state: "committed", after: job.id, limit: RUNS_MAX });
 
 export const every = ({ job }) => (LIVE.has(job?.state) ? DETAILS_MS : null);
 
@@ -86,14 +92,15 @@ async function loadTasks(route, put, data, job, listed) {
   put({ show });
 }
 
-export function view(data, route, { now, put, reload, role, user }) {
+export function view(data, route, { now, put, reload, role, user, isLost }) {
   const { job } = data;
   if (!job) return nothing;
   const total = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
   const load = () => { put({ wanted: true, loaded: null, loadAt: 0 }); reload(); };
   return html`
-    ${heading(data, now, role === "operate" || (role === "submit" && user === job.user))}
+    ${heading(data, now, isLost, role === "operate" || (role === "submit" && user === job.user))}
     ${job.error ? failure(job, data) : nothing}
+    ${progress(job)}
     ${flow(job, now)}
     ${slow(data)}
     ${stages(job)}
@@ -105,18 +112,22 @@ export function view(data, route, { now, put, reload, role, user }) {
     ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 
-function heading({ job, running: attempts }, now, mayKill) {
+function heading({ job, running: attempts }, now, isLost, mayKill) {
   const took = (job.finished_at ? Date.parse(job.finished_at) : now) - Date.parse(job.submitted_at);
   const kill = () => confirm(`Kill ${job.name}? This stops ${many(attempts.length, "attempt")} and discards the job's output.`,
-    "Kill the job", (reason) => post(`jobs/${job.id}/kill`, { reason }));
+    "Kill the job", async (reason) => {
+      const { state } = await post(`jobs/${job.id}/kill`, { reason });
+      if (state === "committed" || state === "failed") throw new Problem(409, `The job had already ${state}, so nothing was killed.`);
+    });
+  const isStale = isLost && !job.finished_at;
   return html`
     <header class="title">
       <h1>${job.name}</h1>
-      <p class="now">${stateMark(job.state)} ${job.finished_at ? "after" : "for"} ${duration(took / 1000)}${job.left_s && !job.finished_at
-        ? html`, <strong>${range(job.left_s)} left</strong>` : nothing}</p>
+      <p class="now">${isStale ? `last seen after ${duration(took / 1000)}` : html`${stateMark(job.state)} ${job.finished_at ? "after" : "for"} ${
+        duration(took / 1000)}${timeLeft(job) ? html`, <strong>${timeLeft(job)}</strong>` : nothing}`}</p>
       <p class="meta">${job.user ? html`by ${job.user}, ` : nothing}${time(job.submitted_at)} <code>${job.id}</code> ${copyable(job.id, "Copy id")}
         ${copyable(location.href, "Copy link")}
-        ${LIVE.has(job.state) && mayKill
+        ${LIVE.has(job.state) && mayKill && !isLost
           ? html`<button type="button" class="danger" @click=${kill}>Kill…</button>` : nothing}</p>
     </header>`;
 }
@@ -126,7 +137,7 @@ function failure(job, { attempts = [], rerun }) {
   const failed = attempts.find((attempt) => attempt.attempt === error.attempt);
   const group = failed && byOutcome(attempts).find((group) => group.attempts.includes(failed));
   const code = origin(error.traceback);
-  const replay = replayCommand(job, error.attempt);
+  const replay = replayCommand(job, error.attempt, rerun);
   return html`
     <section class="failure" aria-labelledby="cause">
       <h2 id="cause" tabindex="0">${error.message}</h2>
@@ -144,10 +155,12 @@ function failure(job, { attempts = [], rerun }) {
     </section>`;
 }
 
-function runAgain({ command: text, resume_option: option }) {
+function runAgain({ command: text, resume_option: option, obstacle }) {
+  const resuming = option ? html`, and add <code>${option}</code> to reuse its finished tasks` : nothing;
+  if (text && !text.startsWith("jobrunner ")) return html`${command(text)}<span>in the environment that the job was submitted from${resuming}</span>`;
   if (text) return html`${command(text)}
     <span>in the directory and environment that the job was submitted from${option ? ". It reuses finished tasks that are still valid" : ""}</span>`;
-  return html`<span>as you submitted it${option ? html`, and add <code>${option}</code> to reuse its finished tasks` : nothing}</span>`;
+  return html`<span>as you submitted it${obstacle ? ` (${obstacle})` : ""}${resuming}</span>`;
 }
 
 function slow({ job, running: attempts, listedAt }) {
@@ -156,6 +169,13 @@ function slow({ job, running: attempts, listedAt }) {
   return html`<ul class="advice" aria-label="Slow tasks">${found.slice(0, SLOW_SHOWN_MAX).map(({ attempt, finding, detail }) => html`
     <li><strong>${finding}</strong> ${detail} <a href=${href({ job: job.id, attempt: task(attempt) })}>Log of ${task(attempt)}</a></li>`)}</ul>`;
 }
+
+const progress = (job) => html`<div class="progress">${facts([
+  ["Rows", rowsDone(job)],
+  ["Failed", failedRows(job) && html`<strong class="bad">${failedRows(job)}</strong>
+    <ul>${job.progress.reasons.map((each) => html`<li>${reason(each)}</li>`)}</ul>`],
+  ["Saved", [reused(job), cached(job)].filter(Boolean).join("; ")],
+])}</div>`;
 
 const flow = (job, now) => facts([
   ["Waiting", waiting(job, now).replace(/^waiting /, "")],
@@ -180,12 +200,12 @@ function links(stage) {
   return text ? html` <small>${text}</small>` : "";
 }
 
-const volume = (rows, size) => html`${many(rows, "row")} <small>${bytes(size)}</small>`;
+const volume = (rows, size) => html`${many(rows, "row")}${size ? html` <small>${bytes(size)}</small>` : nothing}`;
 
 const stages = (job) => html`
   <div class="scroll"><table class="stages">
     <thead><tr><th>Stage</th><th>Progress</th><th class="number">Done</th><th class="number">Running</th>
-      <th class="number">Failed</th><th class="number">Lost</th><th class="number">Median</th>
+      <th class="number">Failed attempts</th><th class="number">Lost</th><th class="number">Median</th>
       <th class="number">Input</th><th class="number">Wrote</th></tr></thead>
     <tbody>${job.stages.map((stage) => html`
       <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}${isChain(job) ? nothing : links(stage)}

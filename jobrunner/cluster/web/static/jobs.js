@@ -4,12 +4,12 @@ import { html, nothing, svg } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
 import { get } from "./api.js";
 import { go, href } from "./address.js";
-import { count, duration, percent, range } from "./format.js";
+import { count, duration, percent } from "./format.js";
 import { bar, stateMark, time } from "./parts.js";
-import { LIVE, progress, seconds, summary } from "./words.js";
+import { failedRows, LIVE, progress, reason, seconds, summary, timeLeft } from "./words.js";
 
 const PAGE = 200;
-const RUNS_MAX = 8; // Runs per sparkline.
+export const RUNS_MAX = 8; // Runs per sparkline.
 const STATES = ["queued", "running", "failed", "committed", "killed"];
 
 export const events = new Set(["jobs", "cluster"]);
@@ -66,12 +66,14 @@ const empty = (route) => route.find || route.state
 function row(job, jobs, now) {
   const { done, tasks, running } = progress(job);
   const [text, detail] = summary(job, now);
+  const failures = [failedRows(job), ...job.progress?.reasons.map(reason) ?? []].join("; ");
   return html`
     <tr data-row>
       <td>${stateMark(job.state)}</td>
       <td class="name"><a href=${href({ job: job.id })}>${job.name}</a> ${job.user ? html`<small>${job.user}</small>` : nothing}</td>
       <td class="why"><span class=${job.state === "failed" ? "bad" : nothing} title=${text}>${text}</span>
-        ${detail ? html`<small>${detail}</small>` : nothing}</td>
+        ${detail ? html`<small>${detail}</small>` : nothing}
+        ${failures ? html`<small class="bad" title=${failures}>${failures}</small>` : nothing}</td>
       <td>${done === tasks ? count(tasks) : tasks < 10000 ? `${count(done)} of ${count(tasks)}` : percent(Math.floor((100 * done) / tasks) / 100)}
         ${LIVE.has(job.state) ? bar(done, tasks, running) : nothing}</td>
       <td class="number">${took(job, now)}</td>
@@ -82,7 +84,7 @@ function row(job, jobs, now) {
 
 function took(job, now) {
   if (job.finished_at) return duration(seconds(job.submitted_at, job.finished_at));
-  if (job.left_s) return html`<span class="left">${range(job.left_s)} left</span>`;
+  if (timeLeft(job)) return html`<span class="left">${timeLeft(job)}</span>`;
   return duration((now - Date.parse(job.submitted_at)) / 1000);
 }
 

@@ -10,14 +10,23 @@ class LogText extends HTMLElement {
   #matchOffset = -1; // Offset of the last match.
   #note = "";
 
+  // The first text arrives before the element is in the page, where it has no height to scroll yet.
+  connectedCallback() {
+    this.#scrollToEnd();
+  }
+
   set text(text) {
     if (text === this.#text) return;
     const pre = this.querySelector("pre");
     const atEnd = !pre || pre.scrollTop + pre.clientHeight >= pre.scrollHeight - 20;
     this.#text = text;
     this.#draw();
-    const drawn = this.querySelector("pre");
-    if (atEnd) drawn.scrollTop = drawn.scrollHeight;
+    if (atEnd) this.#scrollToEnd();
+  }
+
+  #scrollToEnd() {
+    const pre = this.querySelector("pre");
+    if (pre) pre.scrollTop = pre.scrollHeight;
   }
 
   #draw() {

@@ -42,8 +42,10 @@ export const failedRecord = ({ record, input }) => (record || input) && html`
   ${record ? html`<code class="record">${record}</code>` : nothing}${input ? html`<span>${recordPlace(input)}</span>` : nothing}`;
 
 // The command that replays an attempt, or null: the steps of a commit run no user code.
-export const replayCommand = (job, attempt) =>
-  (job.stages.some((stage) => stage.name === attempt?.split("/")[1]) ? command(`jobrunner replay ${attempt} --pdb`) : null);
+export function replayCommand(job, attempt, rerun) {
+  if (!rerun || !job.stages.some((stage) => stage.name === attempt?.split("/")[1])) return null;
+  return command(`jobrunner replay ${attempt} --pdb ${rerun.cluster_options}`.trim());
+}
 
 export const copyable = (text, label = "Copy") => html`
   <button class="quiet" type="button" @click=${(event) => copy(text, event.currentTarget)}>${label}</button>`;

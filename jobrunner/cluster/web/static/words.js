@@ -1,6 +1,6 @@
 // One-line descriptions of jobs and attempts. Pure functions.
 
-import { bytes, duration, many } from "./format.js";
+import { about, bytes, count, duration, many } from "./format.js";
 
 export const LIVE = new Set(["queued", "running", "committing"]);
 
@@ -35,6 +35,30 @@ export function progress(job) {
   return { done: sum("done"), tasks: sum("tasks"), running: sum("running") };
 }
 
+// The phrases below are those of the terminal. A master of an earlier release sends no `progress`.
+export function rowsDone({ progress }) {
+  if (!progress?.rows_total && !progress?.rows_done) return "";
+  const rows = progress.rows_total ? `${count(progress.rows_done)} of ${many(progress.rows_total, "row")}` : many(progress.rows_done, "row");
+  return `${rows} done${progress.step ? ` in ${progress.step}` : ""}`;
+}
+
+export function timeLeft(job) {
+  const { left_s: left = null, left_step: step } = job.progress ?? {};
+  if (left === null) return "";
+  const scope = rowsDone(job) && step === job.progress.step ? "this step" : step;
+  return `${about(left)} left${step ? ` in ${scope}` : ""}`;
+}
+
+export const failedRows = ({ progress }) => (progress?.failed_rows ? `${many(progress.failed_rows, "row")} failed` : "");
+
+export const reason = ({ rows, text, is_example: isExample }) => `${many(rows, "row")}${isExample ? ", such as" : ""}: ${text}`;
+
+export const reused = ({ progress }) =>
+  (progress?.reused_tasks ? `${count(progress.reused_tasks)} of ${many(progress.reused_of, "task")} reused` : "");
+
+export const cached = ({ progress }) => (progress?.cache_hits || progress?.cache_calls
+  ? `${count(progress.cache_hits)} from the cache, ${count(progress.cache_calls)} called` : "");
+
 // A job's wait reason and duration, and what blocks it. "" while it is making progress.
 export function waiting(job, now) {
   if (!job.waiting_for || job.stages.some((stage) => job.waiting_for.startsWith(`${stage.name}:`))) return "";
@@ -53,8 +77,9 @@ export function written(job) {
 // One line for the list of jobs: [text, detail].
 export function summary(job, now) {
   if (job.error) return [job.error.message, place(job.error)];
-  if (job.state === "committed") return [[written(job), job.output].filter(Boolean).join(" in "), ""];
-  return [waiting(job, now) || job.waiting_for || job.output, ""];
+  const saved = [reused(job), cached(job)].filter(Boolean).join("; ");
+  if (job.state === "committed") return [[written(job), job.output].filter(Boolean).join(" in "), saved];
+  return [waiting(job, now) || rowsDone(job) || job.waiting_for || job.output, saved];
 }
 
 export const CAUSES = {

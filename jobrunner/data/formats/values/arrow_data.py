@@ -83,7 +83,7 @@ class ArrowData(InputFormat):
         yield from pa.ipc.open_stream(split.data) if split.data else self.table.to_batches(_BATCH_ROWS)
 
     def open_source(self) -> DataSource:
-        return _ArrowDataSource(self, _ComparableRows(self))
+        return _ArrowDataSource(self, _ComparableRows(self), len(self.table))
 
 
 class _ComparableRows:

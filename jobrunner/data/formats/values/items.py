@@ -102,7 +102,7 @@ class Items(InputFormat):
         return file.getvalue()
 
     def open_source(self) -> DataSource:
-        return MemorySource(self, self.items)
+        return MemorySource(self, self.items, len(self.items))
 
 
 def _shared_object(index: int) -> object:

@@ -11,14 +11,19 @@ from jobrunner.protocol.worker import (
     CommitTaskResult,
     Verdict,
 )
-from jobrunner.support.ids import AttemptId, SessionId, Token
+from jobrunner.support.ids import AttemptId, Token
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
 
 
 def test_report_for_dropped_job_does_not_crash_leader() -> None:
     """The worker would resend the report and crash each new leader in turn."""
     item = AttemptFailure(AttemptId(JOB, MAP, 0, 0), Token(5), EndCause.EXITED, "")
-    trigger_failpoints(EndAttempts(SessionId(1), [item]), [Verdict.GONE], FakeCluster().state)
+    cluster = FakeCluster()
+    command = EndAttempts(cluster.register(0), [item])
+    verdicts = cluster.propose(command)
+    trigger_failpoints(command, verdicts, cluster.state)
+    assert verdicts == [Verdict.GONE]
+    assert not cluster.state.jobs
 
 
 def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa: F811

@@ -30,6 +30,8 @@ MESSAGES = {kind.__name__: kind for kind in get_args(AnyMessage)}
 
 def message(name: str, user: str) -> msgspec.Struct:
     values = dict.fromkeys(MESSAGES[name].__struct_fields__, user)
+    if name == "GetJob":
+        values["wants_script"] = False
     if name == "SubmitWithBlobs":
         values["job"] = message("SubmitJob", user)
     return MESSAGES[name](**values)
@@ -46,6 +48,12 @@ def permitted(role: AccessRole, *, owner: str) -> set[str]:
             continue
         names.add(name)
     return names
+
+
+def test_role_view_cannot_ask_for_a_script() -> None:
+    request = MESSAGES["GetJob"]("j", wants_script=True)
+    with pytest.raises(Denied, match="needs the role submit"):
+        asyncio.run(check_permitted(Grant(GrantKind.TOKEN, AccessRole.VIEW, "ann", 0, 0), request, Mock()))
 
 
 def test_every_request_has_a_place() -> None:

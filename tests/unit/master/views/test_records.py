@@ -11,7 +11,7 @@ from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSessio
 from jobrunner.master.state.model import EVENTS_KEPT_MAX, EventLog
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.history import cluster_events
-from jobrunner.master.views.jobs import job_status, time_left
+from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.tasks import attempt_list, task_columns
 from jobrunner.master.views.worker_status import worker_page
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, OutputTotals
@@ -99,9 +99,9 @@ def test_job_totals_cover_sealed_partitions(cluster: FakeCluster) -> None:  # no
     finish_maps(cluster)
     session, start = cluster.running("reduce")[0]
     cluster.finish(session, start)
-    assert job_status(cluster.state, cluster.state.jobs[JOB]).written == OutputTotals(1, 1, 1)
+    assert job_status(cluster.state, cluster.state.jobs[JOB]).written == OutputTotals()
     cluster.run()
-    assert cluster.state.jobs[JOB].written == OutputTotals(3, 3, 3)
+    assert job_status(cluster.state, cluster.state.jobs[JOB]).written == OutputTotals(3, 3, 3)
 
 
 def test_jobs_ahead_are_those_with_most_slots(cluster: FakeCluster) -> None:  # noqa: F811
@@ -115,31 +115,6 @@ def test_jobs_ahead_are_those_with_most_slots(cluster: FakeCluster) -> None:  # 
     (ahead,) = job_status(cluster.state, cluster.state.jobs[other]).ahead
     assert (ahead.id, ahead.name, ahead.slots) == (JOB, "wc", 2)
     assert job_status(cluster.state, cluster.state.jobs[JOB]).ahead == ()
-
-
-def test_eta_is_estimated_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
-    """A point estimate that is off by half is worse than none."""
-    start_job(cluster, workers=1, maps=40, reduces=0)
-    job = cluster.state.jobs[JOB]
-    stage = job.stages[MAP]
-    stage.run_times, stage.run_ms = [0] * 24, 9 * 1_000
-    stage.run_times[10] = 9
-    assert time_left(job, 2) is None
-    stage.run_times[10], stage.run_ms = 10, 10 * 1_000
-    assert time_left(job, 0) is None
-    low, high = time_left(job, 2) or (0, 0)
-    assert 18_000 < low < 21_000 < high < 30_000
-
-    stage.done += stage.open_count
-    assert stage.running
-    assert time_left(job, 2) is None
-
-
-def test_time_left_is_unknown_before_stage_starts(cluster: FakeCluster) -> None:  # noqa: F811
-    """There are no run times for that stage yet."""
-    start_job(cluster, workers=1, maps=2, reduces=2)
-    cluster.finish(*cluster.running("map")[0])
-    assert time_left(cluster.state.jobs[JOB], 2) is None
 
 
 def register(cluster: FakeCluster, directory: str, number: int, host: str) -> int:  # noqa: F811
