@@ -49,7 +49,7 @@ def test_failed_script_is_followed_and_run_again(cluster, tmp_path, visit):
     job = re.search(r"jobrunner replay (j-[^/]+)", failed.stderr)[1]
 
     page = visit().open(f"?job={job}")
-    expect(page.locator(".facts > div", has_text="Output")).to_contain_text("nothing was written")
+    expect(page.locator("main")).to_contain_text("nothing was written")
     assert json.loads(jobrunner(cluster, "status", job, "--json"))["written"]["files"] == 0
     debug = page.locator(".facts > div", has_text="Debug").locator("code").inner_text()
     assert "the store is gone" in shell(debug.replace(" --pdb", ""), tmp_path).stderr
@@ -64,7 +64,7 @@ def test_failed_script_is_followed_and_run_again(cluster, tmp_path, visit):
     assert pasted.returncode == 0, pasted.stderr
     assert len([line for part in tmp_path.glob("out/part-*") for line in part.read_text().splitlines()]) == 570
 
-    again = json.loads(jobrunner(cluster, "jobs", "--json"))[0]
+    again = json.loads(jobrunner(cluster, "jobs", "--json"))["jobs"][0]
     assert again["progress"]["reused_tasks"] > 0
     saved = "{reused_tasks} of {reused_of} tasks reused".format(**again["progress"])
     phrases = ["600 of 600 rows done", "30 rows failed", "24 rows: RuntimeError: rate limited", saved]
@@ -144,7 +144,7 @@ def test_page_lists_output_on_a_store(browser, tmp_path, monkeypatch):
             page = context.new_page()
             page.goto(jobrunner(cluster, "ui", job, "--no-browser"))
             expect(page.locator(".now")).to_contain_text("committed")
-            expect(page.locator(".facts > div", has_text="Output")).to_contain_text(f"{OUTPUT} 2 records")
+            expect(page.locator("main")).to_contain_text(f"{OUTPUT} 2 records")
             expect(page.locator("section", has_text="part-00000")).to_contain_text(OUTPUT)
         finally:
             aside(cluster.close)

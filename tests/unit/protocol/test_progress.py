@@ -11,7 +11,7 @@ from jobrunner.protocol.worker import MapResult, Report
 from jobrunner.support.ids import AttemptId, job_id_from_number
 from jobrunner.support.spec.file_counts import TASK_REASONS_MAX, count_reason
 from jobrunner.support.spec.notes import AttemptNotes
-from tests.support.fakes.job_status import status_of
+from tests.support.fakes.cli import status_of
 
 
 def result(**notes):

@@ -15,10 +15,9 @@ from jobrunner.support.ids import AttemptId, Token
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
 
 
-def test_report_for_dropped_job_does_not_crash_leader() -> None:
+def test_report_for_dropped_job_does_not_crash_leader(cluster: FakeCluster) -> None:  # noqa: F811
     """The worker would resend the report and crash each new leader in turn."""
     item = AttemptFailure(AttemptId(JOB, MAP, 0, 0), Token(5), EndCause.EXITED, "")
-    cluster = FakeCluster()
     command = EndAttempts(cluster.register(0), [item])
     verdicts = cluster.propose(command)
     trigger_failpoints(command, verdicts, cluster.state)
