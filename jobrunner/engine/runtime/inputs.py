@@ -50,6 +50,10 @@ class MapInput(Protocol):
         """Return the input counters, given the number of records read."""
         return {}
 
+    def shuffled_rows(self, records: int) -> int:
+        """Return the rows that came from an earlier stage, given the number of records read."""
+        return 0
+
     def is_cut_short(self, *, has_stopped_early: bool) -> bool:
         """Return whether a limit has left some of the job's input unread, given whether the function has stopped."""
         return False
@@ -98,6 +102,9 @@ class SplitInput:
 
     def counters(self, records: int) -> dict[str, int]:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
+
+    def shuffled_rows(self, records: int) -> int:
+        return 0
 
     def is_cut_short(self, *, has_stopped_early: bool) -> bool:
         return has_stopped_early or (self._budget is not None and not self._budget.left)
@@ -175,6 +182,10 @@ class StepOutput(MapInput):
 
     def readers(self, *, batches: bool) -> Iterator[RecordReader]:
         yield _PairSource(self._fetched.runs)
+
+    def shuffled_rows(self, records: int) -> int:
+        # A function that takes the stored batches passes by the reader, which counts the records.
+        return sum(edge.rows for edge in self._fetched.stored) or records
 
     def stored(self, progress: Callable[[], None]) -> Sequence[Iterable[pa.RecordBatch]]:
         """Return the batches as the parents stored them. Pairs remain encoded as shuffle rows."""

@@ -166,7 +166,7 @@ class MapRunner:
             calls=bad.counted_calls(),
             reasons=bad.by_reason,
             carrier_rows=bad.store_count,
-            rows_read=0 if isinstance(self._input, SplitInput) else self._reader.records,
+            rows_read=self._input.shuffled_rows(self._reader.records),
             undecodable_lines=self._input.undecodable_lines(),
         )
         return {**self.task.counter_values(), **nonzero, **bad.counters}, notes
