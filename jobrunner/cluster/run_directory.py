@@ -27,6 +27,7 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.data.storage.spill import spill_directory
 from jobrunner.data.storage.temporary import temporary_name
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.resume.retention import FINISHED, cache_store, create_cache, move_to_cache, prune
@@ -69,7 +70,7 @@ class RunDirectory(msgspec.Struct, frozen=True):
     @classmethod
     def create(cls, prefix: str = _PREFIX) -> "RunDirectory":
         """Create a directory, which other runs leave alone. Call `lock` before `mark_temporary`."""
-        return cls(Path(tempfile.mkdtemp(prefix=prefix)))
+        return cls(Path(tempfile.mkdtemp(prefix=prefix, dir=spill_directory())))
 
     @property
     def _marker(self) -> Path:
@@ -218,7 +219,9 @@ def _discard_staged(job: RunJob) -> None:
 
 
 def _all_runs(prefix: str) -> list[RunDirectory]:
-    return [RunDirectory(path) for path in sorted(Path(tempfile.gettempdir()).glob(f"{prefix}*"))]
+    # Earlier releases have used the usual directory even if it is in memory.
+    parents = {spill_directory(), tempfile.gettempdir()}
+    return [RunDirectory(path) for parent in sorted(parents) for path in sorted(Path(parent).glob(f"{prefix}*"))]
 
 
 def killed_runs(prefix: str = _PREFIX) -> list[RunDirectory]:
@@ -288,14 +291,19 @@ def _delete_killed_results() -> None:
 
 
 @contextlib.contextmanager
-def locked_temporary_directory() -> Iterator[Path]:
-    """Yield a temporary directory, which a later run deletes if this process is killed."""
+def locked_temporary_directory(writer: tuple[JobId, str] | None = None) -> Iterator[Path]:
+    """Yield a temporary directory, which a later run deletes if this process is killed.
+
+    That run also deletes the staged files of `writer`: a job of this process, and its output.
+    """
     _delete_killed_results()
 
     run = RunDirectory.create(_RESULT_PREFIX)
     lock = run.lock()
     try:
         run.mark_temporary()
+        if writer is not None:
+            run.record_job(*writer)
         yield run.path
     finally:
         remove_tree(str(run.path))

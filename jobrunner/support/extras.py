@@ -18,7 +18,7 @@ _ARROW_27 = "pyarrow>=27"
 # A test compares these tables with pyproject.toml.
 DEPENDENCIES = (
     "pyarrow>=22", "numpy>=2.3.2", "fsspec>=2024.12", "pydantic>=2.13", "msgspec>=0.23", "aiohttp>=3.14.1",
-    "yarl>=1.17", "prometheus-client>=0.22", "aiohttp-sse>=3.0", "uvloop>=0.22.1", "isal>=1.8", "lz4>=4.4.5",
+    "yarl>=1.17", "prometheus-client>=0.22", "aiohttp-sse>=3.0", "uvloop>=0.22.1", "isal>=1.8", "cramjam>=2.16",
     "cloudpickle>=3.1.2", "typer>=0.19,<0.29", "psutil>=5.9.4", "rich>=13.7", "uv>=0.13", "packaging>=23", "tomli-w>=1",
     "threadpoolctl>=3.5",
 )  # fmt: skip

@@ -20,6 +20,8 @@ from jobrunner.support.system.portability import (
     private_bytes,
     proportional_bytes,
     recent_children,
+    shared_bytes,
+    writable_shared_bytes,
 )
 
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
@@ -68,7 +70,7 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
 #
 # The slot is warned first because its MemoryError gives the user a traceback and the current input record.
 # Memory-mapped files are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
-# Pages that a slot shares with its own forks count once.
+# Pages that a slot shares with its own forks count once. So does shared memory, unless the attempt can only read it.
 
 MEMORY_SIGNAL = signal.SIGUSR2
 
@@ -140,13 +142,16 @@ def memory_message(size: int, limit: int) -> str:
     )
 
 
-def memory_share(worker_bytes: int, *, slots: int) -> int:
-    """Return the per-slot limit in bytes, or 0 if the machine's memory size is unknown."""
-    if worker_bytes:
-        return worker_bytes // slots
-    # Other workers may run on this machine.
-    shares = max(slots, cpu_count())
-    return int(machine_bytes() * _ATTEMPTS_FRACTION) // shares
+def memory_share(worker_bytes: int, *, slots: int, workers: int = 1) -> int:
+    """Return the limit of a slot on one of this machine's `workers`, or 0 if the machine's memory size is unknown."""
+    return (worker_bytes or int(machine_bytes() * _ATTEMPTS_FRACTION) // workers) // slots
+
+
+def default_limit(settings: Settings, capacity: Capacity, slots: int) -> int:
+    """Return the memory of an attempt that requests none. A worker on Ray has no `slots`, and shares its node."""
+    if slots:
+        return memory_share(capacity.memory_bytes or settings.worker.memory_bytes, slots=slots)
+    return memory_share(settings.worker.memory_bytes, slots=1, workers=cpu_count())
 
 
 def process_tree_bytes(pid: int) -> int:
@@ -155,12 +160,14 @@ def process_tree_bytes(pid: int) -> int:
 
 
 def attempt_bytes(pid: int, *, limit: int) -> int:
-    """Return the memory of a slot and its descendants. A result up to `limit` may count shared pages several times."""
+    """Return the memory of a slot and its descendants. A result up to `limit` may be too high."""
     pids = _process_tree(pid)
     sizes = list(map(private_bytes, pids))
-    if len(pids) == 1 or sum(sizes) <= limit:
-        return sum(sizes)
-    return max(*sizes, sum(map(proportional_bytes, pids)))
+    shared_sizes = {pid: size for pid in pids if (size := shared_bytes(pid))}
+    if (upper_bound := sum(sizes) + sum(shared_sizes.values())) <= limit:
+        return upper_bound
+    own_bytes = sizes[0] if len(pids) == 1 else max(*sizes, sum(map(proportional_bytes, pids)))
+    return own_bytes + sum(map(writable_shared_bytes, shared_sizes))
 
 
 def _process_tree(pid: int) -> list[int]:
@@ -179,5 +186,5 @@ def worker_capacity(
     """
     gpus = find_gpus(settings.worker.gpus)[number % workers :: workers]
     milli_cpus = 1_000 * cpu_count() // workers
-    memory_bytes = memory_share(settings.worker.memory_bytes, slots=slots) * slots
+    memory_bytes = memory_share(settings.worker.memory_bytes, slots=slots, workers=workers) * slots
     return Capacity(milli_cpus, memory_bytes, len(gpus)), gpus

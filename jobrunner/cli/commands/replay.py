@@ -65,7 +65,9 @@ def replay(
     if output is not None and output.exists():
         raise SpecError(f"--output: {output} already exists")
 
-    with tempfile.TemporaryDirectory(prefix="jobrunner-replay-") as scratch:
+    from jobrunner.data.storage.spill import spill_directory
+
+    with tempfile.TemporaryDirectory(prefix="jobrunner-replay-", dir=spill_directory()) as scratch:
         work_directory = Path(scratch, "work")
         work_directory.mkdir()
         prepared = _prepare(where, attempt, target, work_directory)

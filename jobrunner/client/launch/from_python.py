@@ -43,9 +43,11 @@ class QueryResult(msgspec.Struct, frozen=True):
     classes: tuple[type, ...]  # The user's classes, which the records may refer to.
 
 
-def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult":
+def run_from_python(
+    job: "JobDefinition", run_options: RunOptions, local_query: LocalQuery | None = None
+) -> "JobResult":
     """Run a job with options that already include the defaults of `configure`."""
-    return _result(_outcome(job, run_options))
+    return _result(_outcome(job, run_options, local_query))
 
 
 def run_query(job: "JobDefinition", run_options: RunOptions, local_query: LocalQuery | None) -> QueryResult:

@@ -11,7 +11,7 @@ import os
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache
 
 import msgspec
@@ -275,6 +275,13 @@ def plan_in_process(
 
 
 def _run_and_commit(local: LocalTasks, built: BuiltJob, settings: Settings) -> JobStatus:
+    output = built.plan.output
+    # A temporary output is deleted as a whole.
+    with nullcontext() if output.is_volatile else locked_temporary_directory((built.plan.job, output.url)):
+        return _run_and_publish(local, built, settings)
+
+
+def _run_and_publish(local: LocalTasks, built: BuiltJob, settings: Settings) -> JobStatus:
     traffic_before = traffic.counts()
     committer = committer_for(built.plan)
     # Retry a commit step that raises OSError, as the masters would on a cluster.

@@ -24,6 +24,7 @@ class LocalQuery(msgspec.Struct, frozen=True, kw_only=True):
     is_small: "Callable[[Sequence[PlannedInput]], bool] | None" = None
     is_preview: bool = False  # See `JobRequest`.
     is_read_here: bool = False  # See `JobRequest`. The job must then be sure to stay in this process.
+    is_write: bool = False  # The output is the user's, so earlier runs may have left something there.
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):

@@ -152,6 +152,7 @@ def _run_local_query(launch: Launch, query: LocalQuery, options: LaunchOptions, 
     with fast_imports():
         from jobrunner.client.launch.inline import execute_locally
     from jobrunner.client.submission.preparation import prepare
+    from jobrunner.client.submission.repeats import unless_repeated
 
     def runs_here(inputs: "Sequence[PlannedInput]", classes: Sequence[type]) -> bool:
         # The classes of in-memory input are the user's code, which needs isolation. A preview calls no method of them.
@@ -161,7 +162,8 @@ def _run_local_query(launch: Launch, query: LocalQuery, options: LaunchOptions, 
     request = msgspec.structs.replace(launch.load_job(), is_preview=query.is_preview, is_read_here=query.is_read_here)
     slots = partial(default_slots, settings, slots=options["slots"])
     with StorageOptions(settings.storage).applied():
-        built = prepare(request, settings, slots=slots, one_host=True, in_place=True, runs_here=runs_here)
+        with unless_repeated(request, settings) if query.is_write else nullcontext(request) as keyed:
+            built = prepare(keyed, settings, slots=slots, one_host=True, in_place=True, runs_here=runs_here)
         if built.plan.executes_locally:
             return Outcome(execute_locally(built, settings), classes=built.classes)
     return run_embedded(msgspec.structs.replace(launch, load_job=lambda: request), options, progress, built)

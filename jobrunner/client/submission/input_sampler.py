@@ -14,6 +14,7 @@ from typing import Any
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.readers import open_file_range
 from jobrunner.data.formats.record_reader import RecordReader
+from jobrunner.data.storage.spill import spill_directory
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.slot_state import new_slot
@@ -74,7 +75,7 @@ def sample_range_bounds(
     rows_max = max(SAMPLE_ROWS_MAX, _KEYS_PER_PARTITION * reducers // max(1, len(ranges)))
 
     try:
-        with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
+        with tempfile.TemporaryDirectory(prefix="jobrunner-sample-", dir=spill_directory()) as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
             # Discard rows for named outputs: the real tasks write them.
             task.write_named = lambda name, row: None

@@ -9,7 +9,6 @@ native call that keeps the lock pauses it.
 
 import os
 import pickle
-import shutil
 import sys
 import tempfile
 import threading
@@ -18,6 +17,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from queue import Queue
 from typing import IO, Generic, TypeVar
+
+from jobrunner.data.storage.spill import spill_directory
+from jobrunner.support.system.disk_limit import disk_status
 
 T = TypeVar("T")
 
@@ -122,15 +124,19 @@ class _Backlog(Generic[T]):
 
     def _store(self, batch: T) -> Callable[[], T]:
         """Append a batch to the file, and return the function that loads it."""
-        directory = self._directory() or tempfile.gettempdir()
+        scratch = self._directory()
+        directory = scratch or spill_directory()
         if self._file is None:
-            # It has no name, so it cannot outlive a killed process.
-            self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115 - see close()
+            # A worker counts only files with a name toward `worker.disk_bytes`, and deletes them after the attempt.
+            # Elsewhere, a file without a name cannot outlive a killed process.
+            create = tempfile.NamedTemporaryFile if scratch else tempfile.TemporaryFile
+            self._file = create(dir=directory, buffering=0)
         position = self._file.seek(0, os.SEEK_END)
-        # Leave half of the space for the task's own output, and for other tasks.
-        if position > shutil.disk_usage(directory).free:
-            raise OSError("the disk is short of space")
         data = pickle.dumps(batch, pickle.HIGHEST_PROTOCOL)
+        disk = disk_status(directory)
+        # Leave half of the space for the task's own output, and for other tasks.
+        if position + len(data) > disk.f_bavail * disk.f_frsize - len(data):
+            raise OSError("the disk is short of space")
         if self._file.write(data) < len(data):
             raise OSError("the disk is full")
         self._in_file += 1

@@ -17,11 +17,12 @@ import msgspec
 
 from jobrunner.data.formats.lazy_imports import compression
 from jobrunner.data.storage.read_ahead import Span
+from jobrunner.support.encoding.lz4_blocks import decompress_lz4
 
 _CODECS: dict[int, Callable[[bytes, int], bytes]] = {  # By the value of the enum CompressionKind.
     1: lambda data, _: zlib.decompress(data, -zlib.MAX_WBITS),
     2: lambda data, size_max: compression.decompress_snappy(data, size_max),  # noqa: PLW0108 - imported lazily
-    4: lambda data, size_max: compression.decompress_lz4(data, size_max),  # noqa: PLW0108
+    4: decompress_lz4,
     5: lambda data, _: compression.DecompressedFile(io.BytesIO(data), "ORC footer", "zstd").read(),
 }
 _OTHER_CODECS = {3: "LZO", 6: "Brotli"}

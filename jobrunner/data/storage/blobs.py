@@ -18,6 +18,7 @@ from typing import IO, BinaryIO, Self, cast
 import msgspec
 
 from jobrunner.data.storage.read_ahead import RemoteFile
+from jobrunner.data.storage.spill import spill_directory
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash
 
@@ -169,7 +170,7 @@ class BlobSpool:
     def _write(self, chunk: bytes) -> None:
         try:
             if self._file is None:
-                self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed with this object
+                self._file = tempfile.TemporaryFile(buffering=0, dir=spill_directory())  # noqa: SIM115 - kept open
                 weakref.finalize(self, self._file.close)
             view = memoryview(chunk)
             while view:

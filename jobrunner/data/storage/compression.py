@@ -23,6 +23,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 from jobrunner.data.storage.filesystem import BlockStream, read_exactly
 from jobrunner.data.storage.urls import compression_of, shown_url
+from jobrunner.support.encoding.lz4_blocks import decompress_lz4
 from jobrunner.support.errors import TaskError
 from jobrunner.support.system.imports import pa
 
@@ -273,16 +274,4 @@ def decompress_snappy(data: bytes, size_max: int) -> bytes:
     if size > size_max:
         raise ValueError(f"{size} bytes in a block of {size_max}")
     text: bytes = pa.Codec("snappy").decompress(data, size, asbytes=True)
-    return text
-
-
-def decompress_lz4(data: bytes, size_max: int) -> bytes:
-    """Decompress a raw LZ4 block. Raises ValueError."""
-    # Arrow's codec does not report the decompressed size.
-    import lz4.block
-
-    try:
-        text: bytes = lz4.block.decompress(data, uncompressed_size=size_max)
-    except lz4.block.LZ4BlockError as error:
-        raise ValueError(str(error)) from error
     return text

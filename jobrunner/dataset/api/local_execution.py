@@ -9,23 +9,26 @@ their files are listed only once. `ClusterChoice` still sends a small query to a
 import glob
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
+from typing import Any, cast
 
-from jobrunner.client.job import Job
+from jobrunner.client.job import Job, job_from_graph
 from jobrunner.client.launch.request import LocalQuery
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper
-from jobrunner.data.formats.registry import input_format, is_built_in
+from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat
+from jobrunner.data.formats.registry import input_format, is_built_in, output_format
 from jobrunner.data.formats.source_kinds import scan_listing_of
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
+from jobrunner.dataset.loads.deferred import DeferredPlan
 from jobrunner.dataset.lowering.compiler import FUSED_OPERATORS_MAX
 from jobrunner.dataset.plan.estimates import RECORDS_MAX
 from jobrunner.dataset.plan.graph import InputRole, Node, PlanEdge, only_filters_or_projects, topological, trace_back
-from jobrunner.dataset.plan.nodes import LimitNode, ReadNode, RepartitionNode, reads_of
+from jobrunner.dataset.plan.nodes import JoinNode, LimitNode, ReadNode, RepartitionNode, reads_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.context import IN_TASK
@@ -113,6 +116,35 @@ def local_query(root: Node, plan: ResolvedPlan, job: Job, options: CollectOption
     if not is_small(()):
         return None
     return LocalQuery(is_read_here=not options.get("mappers") and _only_reads_arrow_data(plan, job))
+
+
+def may_write_locally(root: Node, format: OutputFormat | str, options: Mapping[str, Any]) -> bool:
+    """Return whether a write may follow the rule for queries, as far as that is known before it is compiled."""
+    format = output_format(format)
+    if isinstance(format, TransactionalFormat) or not is_built_in(format) or not is_local(os.fspath(options["output"])):
+        return False
+    # The result of a cross join may be huge although its input is small.
+    if any(isinstance(node, JoinNode) and node.spec.is_cross for node in topological(root)):
+        return False
+    if any(node.source.incremental for node in reads_of(root)):
+        return False
+    return not needs_cluster(root, _query_options(options)) and not looks_large(reads_of(root))
+
+
+def local_write(root: Node, deferred: DeferredPlan, options: Mapping[str, Any]) -> LocalQuery:
+    """Like `local_query`, for a plan that is compiled only when its job is planned."""
+
+    def is_small(inputs: Sequence[PlannedInput]) -> bool:
+        assert deferred.compiled is not None
+        job = job_from_graph(deferred.compiled.graph, outputs=deferred.compiled.graph.named_outputs)
+        query = local_query(root, deferred.compiled.optimized, job, _query_options(options))
+        return query is not None and (query.is_small is None or query.is_small(inputs))
+
+    return LocalQuery(is_small=is_small, is_write=True)
+
+
+def _query_options(options: Mapping[str, Any]) -> CollectOptions:
+    return cast(CollectOptions, {name: value for name, value in options.items() if name not in ("output", "mode")})
 
 
 def _only_reads_arrow_data(plan: ResolvedPlan, job: Job) -> bool:

@@ -39,7 +39,9 @@ from jobrunner.dataset.api.local_execution import (
     is_preview,
     is_quick_to_display,
     local_query,
+    local_write,
     looks_large,
+    may_write_locally,
     needs_cluster,
 )
 from jobrunner.dataset.api.slow_paths import schema_advice
@@ -210,9 +212,10 @@ class Runs:
         options: dict[str, Any] = {**with_defaults(WriteOptions, call_options), "output": url}
         if mode is not None:
             options["mode"] = mode
-        with _expecting_run(self._node, options):
+        local = local_write(self._node, deferred, options) if may_write_locally(self._node, format, options) else None
+        with tails if local else _expecting_run(self._node, options):
             job = deferred.to_job(format, **select_options(TaskOptions, options))
-            result = _run(job, options)
+            result = _run(job, options, local)
             if deferred.compiled is not None:
                 self._remember(deferred.compiled, result, options)
             return result
@@ -463,11 +466,11 @@ def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
     return TemporaryUrl("")
 
 
-def _run(job: Job, options: dict[str, Any]) -> JobResult:
+def _run(job: Job, options: dict[str, Any], local: LocalQuery | None = None) -> JobResult:
     # Lazy, because workers import this module too.
     from jobrunner.client.launch.from_python import run_from_python
 
-    return run_from_python(job, _run_options(job, options))
+    return run_from_python(job, _run_options(job, options), local)
 
 
 def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:

@@ -18,6 +18,7 @@ from jobrunner.engine.runtime.bad_results import converted_results
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import NonRetryableError
 
+_LINE_BYTES = 1 << 18
 _RECORDS_PER_LINE = 256
 _SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
 
@@ -107,10 +108,24 @@ class ToPickles(Operator, frozen=True):
         # Pickles refer to the job's classes by number. Clients of 0.1.0 expect a header of three items.
         writer = "\t".join([task().job, *class_names()])
         prefix = msgspec.json.encode([writer, *class_order()]) + b" "
-        rows = chain.from_iterable(_pickled_runs(items))
-        while some_rows := list(islice(rows, _RECORDS_PER_LINE)):
+        for some_rows in _rows_by_line(chain.from_iterable(_pickled_runs(items))):
             yield prefix + base64.b64encode(b"".join(some_rows)), RecordCount(len(some_rows))
             prefix = b""
+
+
+def _rows_by_line(rows: Iterable[bytes]) -> Iterator[list[bytes]]:
+    line = list[bytes]()
+    size = 0
+    for row in rows:
+        line.append(row)
+        size += len(row)
+        # A line is copied several times on its way, so large records must not share one.
+        if size >= _LINE_BYTES or len(line) == _RECORDS_PER_LINE:
+            yield line
+            line = []
+            size = 0
+    if line:
+        yield line
 
 
 def _pickled_runs(records: Iterator[object]) -> Iterator[Iterable[bytes]]:

@@ -30,6 +30,7 @@ from jobrunner.dataset.expressions.tree import (
     walk,
     windows_in,
 )
+from jobrunner.dataset.expressions.tree import Literal as Constant
 from jobrunner.dataset.plan.lineage import (
     EVERY_COLUMN,
     UNCHANGED,
@@ -226,6 +227,11 @@ class JoinSpec(msgspec.Struct, frozen=True):
         """The join's name in messages."""
         # `method` has the form "join, left side".
         return self.left.method.partition(",")[0]
+
+    @property
+    def is_cross(self) -> bool:
+        """True if the key is a constant, so that every pair of records matches."""
+        return self.left.function is None and all(isinstance(field, Constant) for field in self.left.fields)
 
     @property
     def is_semi_or_anti(self) -> bool:

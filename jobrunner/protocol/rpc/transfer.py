@@ -23,6 +23,7 @@ import msgspec
 from jobrunner.protocol.rpc.channel import OPENING_BYTES_MAX, BadFrame, OpeningResponse
 from jobrunner.protocol.rpc.dialer import ClusterSession, open_wire
 from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.support.encoding.lz4_blocks import compress_lz4, decompress_lz4
 from jobrunner.support.errors import ClusterUnavailable, CorruptData, RequestRefused
 from jobrunner.support.ids import Hash, JobId
 from jobrunner.support.system.files import TEMPORARY, name_in_errors
@@ -93,21 +94,16 @@ async def receive(wire: Wire, read: ReadChunk, size: int, blob: Hash, path: str,
 def _read_chunk(file: BinaryIO, *, compresses: bool) -> bytes:
     chunk = file.read(_CHUNK_BYTES)
     if chunk and compresses:
-        import lz4.block  # Lazy: few processes need it.
-
-        chunk = lz4.block.compress(chunk, store_size=False)
+        chunk = compress_lz4(chunk)
     return chunk
 
 
 async def _read_compressed(wire: Wire, size: int) -> bytes:
-    import lz4.block
-
     try:
         block = await wire.receive(2 * _CHUNK_BYTES)
-        chunk: bytes = await asyncio.to_thread(lz4.block.decompress, block, uncompressed_size=size)
-    except (BadFrame, lz4.block.LZ4BlockError) as error:
+        return await asyncio.to_thread(decompress_lz4, block, size)
+    except (BadFrame, ValueError) as error:
         raise CorruptData(f"a compressed chunk is damaged: {error}") from None
-    return chunk
 
 
 async def _send_chunks(wire: Wire, file: BinaryIO, *, compresses: bool) -> None:

@@ -146,7 +146,7 @@ class AttemptSection(Section):
         default=True, description="store the first 500 characters of a failing record on the masters"
     )
     memory_bytes: int = Field(
-        default=0, ge=0, description="private memory limit for an attempt's processes; 0: worker.memory_bytes / slots"
+        default=0, ge=0, description="memory limit for an attempt's processes; 0: worker.memory_bytes / slots"
     )
     slot_attempts_max: int = Field(default=1_000, ge=1, description="attempts after which a slot process is replaced")
     speculation_percent: int = Field(
@@ -324,7 +324,7 @@ class WorkerSection(Section):
     memory_bytes: int = Field(
         default=0,
         ge=0,
-        description="total private memory of all attempts, divided among slots; 0: 3/4 of the machine's or container's",
+        description="total memory of all attempts, divided among slots; 0: 3/4 of the machine's or container's",
     )
     gpus: str = Field(
         default="", description="the host's GPUs, as in CUDA_VISIBLE_DEVICES; none: no GPUs; empty: detect them"

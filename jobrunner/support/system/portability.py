@@ -593,6 +593,32 @@ def proportional_bytes(pid: int) -> int:
     return private_bytes(pid)
 
 
+def shared_bytes(pid: int) -> int:
+    """Return the resident shared memory that a process has mapped, which the kernel cannot evict. 0 in the fallback."""
+    if LINUX:
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:
+            return sum(int(line.split()[1]) << 10 for line in file if line.startswith(b"RssShmem:"))
+    return 0
+
+
+def writable_shared_bytes(pid: int) -> int:
+    """Like `shared_bytes`, but only what the process may write, divided among those that share it. It is slow.
+
+    The rest is input that belongs to others, such as files in a tmpfs.
+    """
+    size = 0
+    is_counted = False
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/smaps", "rb") as file:
+        for name, value, *_ in (fields for fields in map(bytes.split, file) if len(fields) > 1):
+            if not name.endswith(b":"):
+                # The heading of a mapping: its addresses, and then its permissions.
+                is_counted = value in (b"rw-s", b"rwxs")
+            elif is_counted and name == b"Pss:":
+                size += int(value) << 10
+    # Writable mappings of files on a disk look the same.
+    return min(size, shared_bytes(pid))
+
+
 def retain_freed_memory(free_bytes: int) -> None:
     """Make glibc's malloc retain up to `free_bytes` of freed memory. Forked children inherit the setting."""
     if LINUX and hasattr(_libc(), "mallopt"):
@@ -653,7 +679,9 @@ def machine_bytes() -> int:
     except OSError, ValueError:
         return 0
     for group in _cgroups("memory"):
-        sizes += _limits(group, "memory.max") + _limits(group, "memory.limit_in_bytes")
+        # Above memory.high, the kernel stalls all processes of the group.
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            sizes += _limits(group, name)
     return min(sizes)
 
 

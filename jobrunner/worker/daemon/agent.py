@@ -97,7 +97,7 @@ from jobrunner.worker.logs.replay_files import keep_for_replay, replay_blobs, re
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import CLOSE_POLL_S, ImportFailure, Pool
 from jobrunner.worker.process.thread_pools import missing_thread_variables
-from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_message, memory_share
+from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, default_limit, memory_message
 
 logger = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ class Agent:
         self._memory = MemoryWatch(config.capacity.memory_bytes)
         self._thread_variables = missing_thread_variables()  # Names such as OMP_NUM_THREADS that the user has not set.
         self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
-        self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
+        self._slot_memory = default_limit(config.settings, config.capacity, config.slots)
 
         self._totals = WorkerTotals()
         self._log_store = LogArchive(config.settings, config.cluster_dir)

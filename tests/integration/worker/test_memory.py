@@ -1,6 +1,7 @@
 """Memory limits: attempts are warned, then killed, and the failure names the record or key."""
 
 import asyncio
+import mmap
 import os
 import subprocess
 import sys
@@ -201,7 +202,23 @@ def test_attempt_without_limit_or_pid_is_ignored(size: list[int]) -> None:
 def test_slots_divide_worker_or_machine_memory() -> None:
     """With default settings, a job must not exhaust the machine's memory."""
     assert resources.memory_share(1_000, slots=4) == 250
-    assert 0 < resources.memory_share(0, slots=4) * 4 <= machine_bytes() * 3 // 4
+    assert resources.memory_share(0, slots=1) == machine_bytes() * 3 // 4
+    assert resources.memory_share(0, slots=2, workers=3) == machine_bytes() * 3 // 4 // 6
+
+
+@linux
+@pytest.mark.parametrize(("protection", "counted_mib"), [(mmap.PROT_READ | mmap.PROT_WRITE, 64), (mmap.PROT_READ, 0)])
+def test_shared_memory_counts_unless_it_is_only_read(protection: int, counted_mib: int) -> None:
+    """Map output in a tmpfs is shared memory too."""
+
+    def shared_mib() -> int:
+        return (resources.attempt_bytes(child.pid, limit=1) - resources.private_bytes(child.pid)) >> 20
+
+    code = f"import mmap; held = mmap.mmap(-1, 64 << 20, prot={protection}); held[::4096]; print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        assert shared_mib() == pytest.approx(counted_mib, abs=1)
+        child.kill()
 
 
 @linux

@@ -123,7 +123,12 @@ V1 = {"cpu/cpu.cfs_quota_us": "300000", "cpu/cpu.cfs_period_us": "100000", "cpu/
       "cpu/a/cpu.cfs_period_us": "100000", "memory/m/memory.limit_in_bytes": "4096"}  # fmt: skip
 
 
-@pytest.mark.parametrize(("own", "files"), [("0::/a/b\n", V2), ("4:memory:/m\n1:cpu,cpuacct:/a\n0::/\n", V1)])
+HIGH = V2 | {"a/memory.high": "4096", "a/b/memory.high": "max", "a/b/memory.max": "8192"}
+
+
+@pytest.mark.parametrize(
+    ("own", "files"), [("0::/a/b\n", V2), ("0::/a/b\n", HIGH), ("4:memory:/m\n1:cpu,cpuacct:/a\n0::/\n", V1)]
+)
 def test_limits_of_the_cgroup_and_its_ancestors_apply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, str]
 ) -> None:

@@ -1,7 +1,6 @@
 """The thread and the file between a database's connection and a task."""
 
 import os
-import shutil
 import sys
 import threading
 import time
@@ -15,6 +14,7 @@ import psutil
 import pytest
 
 from jobrunner.connectors.database.read_ahead import read_ahead
+from jobrunner.support.system import disk_limit
 from jobrunner.testing.local import wait_until
 
 BATCH_BYTES = 1 << 20
@@ -43,7 +43,7 @@ def test_backlog_waits_on_disk_and_is_followed_by_its_error(tmp_path: Path) -> N
     finally:
         tracemalloc.stop()
     assert peak_bytes < 20 * BATCH_BYTES
-    assert os.listdir(tmp_path) == []
+    assert len(os.listdir(tmp_path)) == 1  # The worker counts it.
     assert [next(reader)[-1] for _ in range(39)] == list(range(1, 40))
     with pytest.raises(ConnectionError, match="lost"):
         next(reader)
@@ -79,8 +79,8 @@ def test_reader_waits_for_the_task_if_it_cannot_use_the_disk(
     elif obstacle == "no directory":
         tmp_path /= "missing"
     else:
-        usage = shutil.disk_usage(tmp_path)._replace(free=500)
-        monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+        monkeypatch.setattr(disk_limit, "_limit", disk_limit.DiskLimit((str(tmp_path),), bytes=500))
+        monkeypatch.setattr(disk_limit, "_measure_at", 0.0)
 
     unread = iter(batches)
     reader, released = start(unread, tmp_path)

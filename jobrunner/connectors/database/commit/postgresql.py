@@ -30,6 +30,7 @@ from jobrunner.connectors.database.commit.session import (
     table_definition,
 )
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
+from jobrunner.data.storage.spill import spill_directory
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -404,14 +405,14 @@ class _ByteSpool:
     """A buffer that holds data until the connection is available. It spills to a temporary file."""
 
     def __init__(self) -> None:
-        self._file = tempfile.SpooledTemporaryFile(_CHUNK_BYTES)  # noqa: SIM115
+        self._file = tempfile.SpooledTemporaryFile(_CHUNK_BYTES, dir=spill_directory())  # noqa: SIM115
 
     def write(self, data: memoryview) -> None:
         try:
             self._file.write(data)
         except OSError as error:
             fix = "free some space, or set TMPDIR to another directory"
-            raise OSError(error.errno, f"{error.strerror}; {fix}", tempfile.gettempdir()) from error
+            raise OSError(error.errno, f"{error.strerror}; {fix}", spill_directory()) from error
 
     def drain(self) -> Iterator[bytes]:
         self._file.seek(0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -40,8 +40,7 @@ class ArrowData(InputFormat):
             if repeated := repeated_name(list(reader.schema)):
                 raise SpecError(f"from_arrow: the table has two columns named {repeated}; rename one")
             schema = with_metadata(arrow_types.plain_schema(reader.schema), metadata_of(reader.schema))
-            # The caller may change the memory before the job runs, and a stream may reuse it for its next batch.
-            copies = [_encode([conversion.conform_batch(batch, schema)], schema) for batch in reader]
+            copies = _copies((conversion.conform_batch(batch, schema) for batch in reader), schema)
         except (pa.ArrowException, arrow_types.ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:
             reason = " ".join(str(error).split())
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
@@ -127,6 +126,21 @@ def _convert_if_pandas(data: Any) -> Any:
     if type(data).__module__.partition(".")[0] != "pandas" or not hasattr(data, "columns"):
         return data
     return table_of_frame(data, {})
+
+
+def _copies(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> list[pa.Buffer]:
+    """Return Arrow streams with the batches.
+
+    The caller may change the memory before the job runs, and a stream may reuse it for its next batch.
+    """
+    if not any(arrow_types.contains_type(field.type, pa.types.is_dictionary) for field in schema):
+        return [_encode([batch], schema) for batch in batches]
+    # One stream holds a dictionary once for all batches that share it.
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, schema) as writer:
+        for batch in batches:
+            writer.write_batch(batch)
+    return [sink.getvalue()]
 
 
 def _encode(batches: Sequence[pa.RecordBatch], schema: pa.Schema) -> pa.Buffer:

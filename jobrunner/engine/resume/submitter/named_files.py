@@ -11,6 +11,8 @@ import sys
 import tempfile
 from collections.abc import Collection, Iterable, Iterator
 
+from jobrunner.data.storage.spill import spill_directory
+
 _FILES_MAX = 100
 _DIRECTORIES_MAX = 20
 _DEPTH_MAX = 2
@@ -66,7 +68,7 @@ def named_files(
     ends = [name for name in parts if re.fullmatch(_SUFFIX, name)]
     computed = sorted(path for start in starts for end in ends for path in glob.glob(f"{start}*{end}"))
 
-    changing = {*own, *map(os.path.realpath, ["", tempfile.gettempdir(), *module_directories])}
+    changing = {*own, *map(os.path.realpath, ["", tempfile.gettempdir(), spill_directory(), *module_directories])}
     data_directories = [
         os.path.normpath(path) for path in directories if with_directories and not _contains_any(path, changing)
     ]

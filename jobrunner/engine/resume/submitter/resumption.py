@@ -9,7 +9,6 @@ A run always records its fingerprints, so that it can be resumed without an opti
 import contextlib
 import logging
 import os
-import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
@@ -20,6 +19,7 @@ from msgspec.structs import replace
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import committer_for
+from jobrunner.data.storage.spill import spill_directory
 from jobrunner.data.storage.temporary import temporary_name
 from jobrunner.data.storage.urls import (
     RESULT_PREFIX,
@@ -85,7 +85,7 @@ FindStores = Callable[[str, str, bool], ClusterStores | None]
 
 def scope_for(user: str, output: str, job_name: str) -> str:
     """Return the prefix of a run's lineages. A temporary output has a new path each time, so the job's name is used."""
-    local_prefix = os.path.join(os.path.realpath(tempfile.gettempdir()), RESULT_PREFIX)
+    local_prefix = os.path.join(os.path.realpath(spill_directory()), RESULT_PREFIX)
     if output.startswith(local_prefix) or temporary_name(output):
         output = f"the result of {job_name} in {os.getcwd()!a}"
     return scope_of(user, output)
