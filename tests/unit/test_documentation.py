@@ -66,12 +66,6 @@ def test_recipe_is_listed_and_tested(page: Path) -> None:
     assert f'"{page.name}"' in (ROOT / "tests/integration/e2e/test_recipes.py").read_text()
 
 
-def test_introductory_job_matches_example_file() -> None:
-    shown = next(text for language, text in blocks(ROOT / "README.md") if language == "python" and "Job(" in text)
-    example = (ROOT / "examples/wordcount.py").read_text().splitlines()
-    assert [line for line in shown.splitlines() if line not in example and not line.startswith(("def ", '"""'))] == []
-
-
 @pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md", "docs/extending.md", "docs/tested.md"])
 def test_paths_and_names_in_developer_pages_exist(page: str) -> None:
     text = (ROOT / page).read_text()

@@ -189,7 +189,7 @@ def test_cluster_with_drained_worker_restarts(home: Path) -> None:
     jobrunner("cluster", "down", "--dir", home)
     jobrunner("cluster", "up", "--dir", home, *SMALL)
     jobrunner("workers", "resume", "0", "--dir", home)
-    jobrunner("cluster", "down", "--dir", home)
+    assert "worker 0" in jobrunner("cluster", "down", "--dir", home)
 
 
 @pytest.mark.extended

@@ -75,7 +75,8 @@ def test_client_that_knows_only_an_alias_of_a_follower_finds_the_leader(deploy: 
     cluster = deploy(masters="abc", workers="")
     follower = next(cluster[name] for name in "abc" if cluster[name] is not cluster.leader())
     (cluster.client.disk / "etc/hosts").write_text(f"{follower.address} masters.batch.svc\n")
-    cluster.jobrunner("jobs", "--cluster", "masters.batch.svc:7100")
+    listed = cluster.jobrunner("jobs", "--json", "--cluster", "masters.batch.svc:7100")
+    assert json.loads(listed.stdout)["jobs"] == []
 
 
 def test_new_leader_waits_for_a_worker_that_answers_but_not_for_a_frozen_one(deploy: Deploy) -> None:

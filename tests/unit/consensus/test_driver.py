@@ -112,7 +112,7 @@ def test_leader_disconnect_triggers_early_election(protocol: type[Engine], tmp_p
         await leader.propose(add(1))
         await group.kill(leader.member)
         # The deadline is half the election timeout.
-        await group.leader()
+        assert (await group.leader()).member != leader.member
 
     play(protocol, tmp_path, 3, body)
 

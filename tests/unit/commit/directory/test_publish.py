@@ -239,4 +239,6 @@ def test_cleanup_handles_staging_directory_next_to_trash(output: Path) -> None:
 
 def test_cleanup_without_staging_directory_succeeds(output: Path) -> None:
     """A job killed while queued is cleaned up like any other."""
+    before = sorted(output.parent.rglob("*"))
     make_commit(output).clean_up()
+    assert sorted(output.parent.rglob("*")) == before

@@ -178,7 +178,8 @@ def test_client_without_cluster_id_is_accepted() -> None:
         handler = Recorder()
         async with serving(handler) as server:
             wire = await raw_wire(server.address, client_hello(cluster_id=""))
-            msgspec.msgpack.decode(await wire.receive(1_000), type=Welcome)
+            welcome = msgspec.msgpack.decode(await wire.receive(1_000), type=Welcome)
+            assert welcome.cluster_id
             wire.close()
 
     run(main)
