@@ -29,7 +29,8 @@ from jobrunner.data.formats.inputs import FileInputFormat, FileSource, SeekingFo
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
 from jobrunner.data.formats.record_reader import RecordReader
-from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineSource
+from jobrunner.data.formats.textual.blocks import LineFormat, LineSource
+from jobrunner.data.formats.textual.lines import BatchReader
 from jobrunner.data.storage.filesystem import open_input, read_exactly, read_head
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
@@ -154,7 +155,7 @@ class _TextReader(BatchReader):
 
         def lines(records: list[bytes]) -> bytes:
             sizes = np.fromiter(map(len, records), np.int64) + len(delimiter)
-            offsets = self._offsets(self._text.start_offset + start + np.cumsum(sizes) - sizes)
+            offsets = self._offsets(self._source.text.start_offset + start + np.cumsum(sizes) - sizes)
             return self._with_keys(offsets, arrow.binary_column(records))
 
         for data in self._read_range():
@@ -163,14 +164,14 @@ class _TextReader(BatchReader):
             if records:
                 yield lines(records)
             start += len(data) - len(pending)
-            if len(pending) > self._line_bytes_max:
-                self._refuse_long_line(start)
+            if len(pending) > self._source.context.line_bytes_max:
+                raise self._source.long_line_error(start)
         if pending:
             yield lines([pending])
 
     def _offsets(self, offsets: Integers) -> pa.Array:
         """Format offsets as a column. The first line starts at 0, even after a byte order mark."""
-        offsets = np.where(offsets == self._text.start_offset, 0, offsets).astype(np.int64)
+        offsets = np.where(offsets == self._source.text.start_offset, 0, offsets).astype(np.int64)
         return arrow.number_column(offsets).cast(pa.string()).view(pa.binary())
 
     def _with_keys(self, keys: pa.Array, values: pa.Array) -> bytes:

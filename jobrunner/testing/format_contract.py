@@ -26,7 +26,7 @@ from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart,
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
 from jobrunner.data.formats.readers import open_range, open_split
 from jobrunner.data.formats.registry import input_format, is_built_in, output_format
-from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.textual.blocks import LineFormat
 from jobrunner.data.formats.values.batches import BatchConversionError
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.storage.filesystem import stat_input

@@ -27,7 +27,7 @@ from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped
 from jobrunner.data.formats.read_context import InputSplit, ReadContext
 from jobrunner.data.formats.registry import is_built_in
-from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.textual.blocks import LineFormat
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.client_cache import refreshing_once
 from jobrunner.data.storage.filesystem import (

@@ -16,7 +16,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
-from jobrunner.data.formats.textual.lines import SKIPPED_CHARS_MAX, line_numbers
+from jobrunner.data.formats.textual.blocks import SKIPPED_CHARS_MAX, line_numbers
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.ids import RecordPosition

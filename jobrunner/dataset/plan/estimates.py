@@ -13,7 +13,7 @@ from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.scans import TableSize
-from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.textual.blocks import LineFormat
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.listing import list_inputs

@@ -23,7 +23,7 @@ from jobrunner.data.formats.file_checks import RECORD_SPLIT_BYTES_MAX
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.read_context import ReadContext, with_planning
 from jobrunner.data.formats.registry import is_built_in
-from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.textual.blocks import LineFormat
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.engine.planner.counts import SPLITS_PER_SLOT
 from jobrunner.engine.planner.packing import FileToSplit, fits_in_split, task_count

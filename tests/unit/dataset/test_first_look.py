@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.data.formats.textual import csv_inference
+from jobrunner.data.formats.textual import csv_schema
 from jobrunner.dataset.api import local_execution, results
 from jobrunner.dataset.expressions.arguments import literal_value
 
@@ -62,7 +62,7 @@ def test_display_gives_up_at_its_time_limit_but_actions_do_not(flights: jr.Datas
 def test_csv_is_sampled_again_only_if_it_or_its_options_change(tmp_path: Path) -> None:
     path = tmp_path / "large.csv"
     path.write_text("code\n" + "123456789\n" * 110_000)
-    with mock.patch.object(csv_inference, "take_sample", wraps=csv_inference.take_sample) as sample:
+    with mock.patch.object(csv_schema, "take_sample", wraps=csv_schema.take_sample) as sample:
         assert jr.read_csv(path).schema == jr.read_csv(path).schema == pa.schema({"code": pa.int64()})
     assert sample.call_count == 1
     assert jr.read_csv(path, null_values=["123456789"]).schema != pa.schema({"code": pa.int64()})

@@ -1,1 +1,1 @@
-"""Line-based formats: `text`, `csv` and `jsonl`, all built on the line readers in `lines`."""
+"""Line-based formats: `text`, `csv` and `jsonl`. All read their files through the shell in `blocks`."""

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
+from jobrunner.data.formats.csv.dialect import Dialect
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
 from jobrunner.data.formats.lazy_imports import notations, pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
@@ -20,8 +21,8 @@ from jobrunner.data.formats.outputs import PartitionedFormat
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
 from jobrunner.data.formats.readers import open_range
 from jobrunner.data.formats.scans import TableSize
+from jobrunner.data.formats.textual.blocks import LineFormat, LineSource
 from jobrunner.data.formats.textual.csv_sample import sample_spans_lines
-from jobrunner.data.formats.textual.lines import LineFormat, LineSource
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.spec.plan_values import InputFile
@@ -97,9 +98,15 @@ class CsvSource(ColumnOptionSource, LineSource):
         return self.format.header
 
     @property
-    def is_database_text(self) -> bool:
-        """True for the text format of PostgreSQL, MariaDB and ClickHouse, which has escapes instead of quotes."""
-        return bool(self.format.escape) and not self.format.quote
+    def dialect(self) -> Dialect:
+        """The dialect as far as the options state it."""
+        return Dialect(delimiter=self.format.delimiter or ",", quote=self.format.quote, escape=self.format.escape)
+
+    @property
+    def null_values(self) -> Sequence[str]:
+        # The parser of a database's text recognizes \N itself. Once decoded, the text \\N would look the same.
+        parsed_null = f"{self.format.escape}N" if self.dialect.is_database_text else None
+        return [text for text in self.format.null_values if text != parsed_null]
 
     def delimiter_of(self, file: InputFile) -> str:
         if not self.format.delimiter and _TSV.search(file.link or file.url):
@@ -116,8 +123,7 @@ class CsvSource(ColumnOptionSource, LineSource):
         return True
 
     def quotes_newlines(self, files: Sequence[InputFile]) -> bool:
-        quote, escape = self.format.quote, self.format.escape
-        return bool(quote or escape) and sample_spans_lines(files, quote=quote, escape=escape)
+        return bool(self.format.quote or self.format.escape) and sample_spans_lines(files, self.dialect)
 
     @property
     def allows_splits(self) -> bool:
@@ -125,7 +131,7 @@ class CsvSource(ColumnOptionSource, LineSource):
 
     def count_line_ends(self, data: bytes, before: bytes) -> int:
         """Count line ends in `data`, which follows the byte `before`. A lone \\r counts, and \\r\\n counts once."""
-        if self.is_database_text or (b"\r" not in data and before != b"\r"):
+        if (b"\r" not in data and before != b"\r") or self.dialect.is_database_text:
             return super().count_line_ends(data, before)
         count = data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
         if before + data[:1] == b"\r\n":

@@ -6,7 +6,8 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import TypeVar, cast
 
-from jobrunner.data.formats.lazy_imports import np
+from jobrunner.data.formats.csv.dialect import Dialect
+from jobrunner.data.formats.csv.quotes import may_span_lines
 from jobrunner.data.storage.filesystem import map_urls, open_input, read_exactly
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.spec.plan_values import InputFile
@@ -52,34 +53,14 @@ def sample_once(files: Sequence[InputFile], sample: Callable[[], _Answer], *, qu
     return cast(_Answer, answer)
 
 
-def _has_odd_quotes(lines: bytes, quote: str) -> bool:
-    if not quote or quote.encode() not in lines:
-        return False
-
-    codes = np.frombuffer(lines, np.uint8)
-    quotes = np.flatnonzero(codes == ord(quote))
-    quotes_before_line_ends = np.searchsorted(quotes, np.flatnonzero(codes == ord("\n")))
-    return bool((quotes_before_line_ends % 2).any())
-
-
-def may_span_lines(lines: bytes, *, quote: str, escape: str) -> bool:
-    """Return whether a line has an unpaired quote, or ends with an escape in a database's text format."""
-    if escape:
-        lines = lines.replace(2 * escape.encode(), b"")
-        if not quote:
-            return f"{escape}\n".encode() in lines
-        lines = lines.replace(f"{escape}{quote}".encode(), b"")
-    return _has_odd_quotes(lines, quote)
-
-
-def sample_spans_lines(files: Sequence[InputFile], *, quote: str, escape: str) -> bool:
+def sample_spans_lines(files: Sequence[InputFile], dialect: Dialect) -> bool:
     """Return whether a row may span lines, in windows like those from which types are inferred."""
     sampled = files[:: -(-len(files) // SAMPLED_FILES)]
-    sample = partial(_has_odd_window, sampled, quote=quote, escape=escape)
-    return sample_once(sampled, sample, question=("spans lines", quote, escape))
+    sample = partial(_has_odd_window, sampled, dialect)
+    return sample_once(sampled, sample, question=("spans lines", dialect))
 
 
-def _has_odd_window(sampled: Sequence[InputFile], *, quote: str, escape: str) -> bool:
+def _has_odd_window(sampled: Sequence[InputFile], dialect: Dialect) -> bool:
     budget_bytes = SAMPLE_BYTES // len(sampled)
     window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // WINDOWS)
     count = max(2, budget_bytes // window_bytes)
@@ -89,7 +70,7 @@ def _has_odd_window(sampled: Sequence[InputFile], *, quote: str, escape: str) ->
         with open_input(file) as stream:
             stream.seek(start)
             data = read_exactly(stream, window_bytes)
-        return may_span_lines(data.partition(b"\n")[2] if start else data, quote=quote, escape=escape)
+        return may_span_lines(data.partition(b"\n")[2] if start else data, dialect)
 
     windows = {
         (file, max(0, file.bytes - window_bytes) * step // (count - 1)) for file in sampled for step in range(count)

@@ -1,15 +1,15 @@
 """The columns of CSV files and their types, as the submitter finds them.
 
-The names come from the headers of all files. `csv_inference.py` finds the types, in a sample from `csv_sampling.py`.
+The names come from the headers of all files. `csv/inference.py` finds the types, in a sample from `csv_sampling.py`.
 """
 
 from __future__ import annotations
 
-import io
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import chain
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -22,21 +22,22 @@ from jobrunner.data.formats.read_context import (
     BLANK_COLUMNS,
     NOTATIONS,
     UNREADABLE_COLUMNS,
-    ByteRange,
     ReadContext,
     planning_of,
     warn_once,
 )
-from jobrunner.data.formats.textual.csv_layout import Layout
+from jobrunner.data.formats.textual.csv_head import Head, describe_repeated, read_head, repeated_names
 from jobrunner.data.formats.textual.csv_options import CsvOptions
-from jobrunner.data.formats.textual.csv_reader import CsvReader, describe_repeated, repeated_names
 from jobrunner.data.formats.textual.csv_sample import sample_once
-from jobrunner.data.formats.textual.csv_sampling import sampled_files
+from jobrunner.data.formats.textual.csv_sampling import sampled_files, take_sample
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import is_utf8_encodable, shown_url
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.spec.plan_values import InputFile
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.csv.inference import InferredColumns
 
 
 def check_columns(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
@@ -103,14 +104,14 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     untyped_names = [name for name in names if name not in types]
     notes: dict[bytes, object] = {UNREADABLE_COLUMNS: repeated}
     if untyped_names and options.infer_types is not False:
-        from jobrunner.data.formats.textual.csv_inference import infer_columns  # Lazy, because it imports pyarrow.
-
         sampled = sampled_files(files, required={first_files[name] for name in untyped_names if files})
         has_all_files = len(sampled) == len(files)
-        infer = partial(infer_columns, options, sampled, untyped_names, context, has_all_files=has_all_files)
+        infer = partial(_sample_and_infer, options, sampled, untyped_names, context, has_all_files=has_all_files)
         read_settings = (context.encoding, context.errors, context.line_bytes_max, context.partitioned)
         question = repr((type(options), astuple(options), untyped_names, has_all_files, read_settings, expected))
         inferred = sample_once(sampled, infer, question=question)
+        for warning in inferred.warnings:
+            warn_once(warning)
         types |= inferred.types
         choices |= inferred.choices
         notes |= {BLANK_COLUMNS: inferred.blank, NOTATIONS: inferred.notations, AMBIGUOUS_COLUMNS: inferred.ambiguous}
@@ -118,6 +119,17 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     _log_inferred(choices)
     metadata = {key: json.dumps(msgspec.to_builtins(note)) for key, note in notes.items() if note} or None
     return pa.schema([(name, types.get(name, pa.string())) for name in names], metadata)
+
+
+def _sample_and_infer(
+    options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext, *, has_all_files: bool
+) -> InferredColumns:
+    from jobrunner.data.formats.csv.inference import infer_columns  # Lazy, because it imports pyarrow.
+
+    sample = take_sample(options, files, names, context)
+    sample = replace(sample, has_all_rows=sample.has_all_rows and has_all_files)
+    url = min((shown_url(file.url) for file in files), default="")
+    return infer_columns(sample, names, options, planning_of(context).expected, url=url)
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -139,10 +151,9 @@ def _headers(
     headers = {}
     choices: dict[str, str] = {}
     doubts = set()
-    untyped_options = replace(options, types={})
-    results = map_files(partial(_header_of, untyped_options, context), files)
-    for file, (names, layout) in zip(files, results, strict=True):
-        headers[file] = names
+    for file, head in zip(files, map_files(partial(_head_of, options, context), files), strict=True):
+        headers[file] = head.names
+        layout = head.layout
         # One file stands for all that are alike.
         if layout.doubt and layout.doubt not in doubts:
             warn_once(f"{shown_url(file.url)}, {layout.doubt}")
@@ -154,16 +165,15 @@ def _headers(
     return headers, choices
 
 
-def _header_of(options: CsvOptions, context: ReadContext, file: InputFile) -> tuple[Sequence[str], Layout]:
-    """Return the column names of a file, and its layout. Raises SpecError if its header would be read as a row."""
-    # It opens the file itself.
-    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), options)
-    if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
+def _head_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Head:
+    """Raise SpecError if a file's header would be read as a row."""
+    head = read_head(options, file, context)
+    if options.names and options.header is None and set(head.layout.first_row) >= set(options.names):
         raise SpecError(
             f"names={list(options.names)} is for files without a header, but {shown_url(file.url)} "
             "starts with these names; use columns= to select columns, or say header=True or header=False"
         )
-    return reader.names(), reader.layout
+    return head
 
 
 def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) -> str:

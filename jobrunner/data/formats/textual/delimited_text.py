@@ -15,7 +15,8 @@ from typing import Any, BinaryIO
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
 from jobrunner.data.formats.lazy_imports import arrow, pa
 from jobrunner.data.formats.read_context import ByteRange
-from jobrunner.data.formats.textual.lines import BLOCK_BYTES, LineFormat, LineReader
+from jobrunner.data.formats.textual.blocks import BLOCK_BYTES, Block, LineFormat
+from jobrunner.data.formats.textual.lines import LineReader
 from jobrunner.data.storage.filesystem import changed_error, read_exactly
 
 _LOOK_BACK_BYTES = 256
@@ -32,13 +33,13 @@ class DelimitedReader(LineReader):
     @cached_property
     def _encoded(self) -> bytes:
         """The delimiter as the file has it. Raises BadInput."""
-        encoding = self._text.encoding
+        encoding = self._source.text.encoding
         encoded = self._delimiter.encode(encoding, "ignore")
         # In Shift JIS and the like, a later byte of a character can be any from "0" on.
         has_pairs = encoding != "utf-8" and len(bytes(range(128, 256)).decode(encoding, "replace")) < 128
         if encoded.decode(encoding) != self._delimiter or (has_pairs and encoded >= b"0"):
             reason = f"delimiter={self._delimiter!r} cannot be found in {encoding}; convert the file to UTF-8"
-            raise self._fatal_error_at(0, reason)
+            raise self._source.fatal_error_at(0, reason)
         return encoded
 
     @cached_property
@@ -49,10 +50,11 @@ class DelimitedReader(LineReader):
     def batches(self) -> Iterator[pa.RecordBatch]:
         return (pa.record_batch([arrow.text_column(records)], ["line"]) for records in self if records)
 
-    def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
-        """Yield the records that start in [start, end) in blocks, and set `_offset` to the first one's offset."""
-        position = self._text.start_offset  # Where `pending` starts.
-        pending = bytearray(self._text.head)
+    def _blocks(self) -> Iterator[Block]:
+        """Yield the records that start in the range."""
+        file, size, start, end = self._source.text.file, self._source.size, self._source.start, self._source.end
+        position = self._source.text.start_offset  # Where `pending` starts.
+        pending = bytearray(self._source.text.head)
         is_earlier = start > position  # The next record belongs to an earlier range.
         if is_earlier:
             position = self._seek_before(file, start)
@@ -68,18 +70,19 @@ class DelimitedReader(LineReader):
             ends = [match.end() for match in self._pattern.finditer(pending, searched)]
             if not block:
                 ends.append(len(pending))
-            for offset, after in pairwise([0, *ends, len(pending)]) if len(pending) > self._line_bytes_max else ():
-                if after - offset > self._line_bytes_max + 2 * len(self._encoded):
-                    self._refuse_long_line(position + offset)
+            for offset, after in (
+                pairwise([0, *ends, len(pending)]) if len(pending) > self._source.context.line_bytes_max else ()
+            ):
+                if after - offset > self._source.context.line_bytes_max + 2 * len(self._encoded):
+                    raise self._source.long_line_error(position + offset)
 
             starts = ends if is_earlier else [0, *ends]
             first = next((offset for offset in starts if position + offset >= start), None)
             last = next((offset for offset in starts if position + offset >= end), ends[-1] if ends else 0)
             if first is not None:
                 is_earlier = False
-                self._offset = position + first
                 if first < last:
-                    yield bytes(pending[first:last])
+                    yield self._source.block_at(position + first, bytes(pending[first:last]))
             if not block:
                 return
             del pending[:last]
@@ -91,10 +94,10 @@ class DelimitedReader(LineReader):
         """Seek to a byte before `start` that no delimiter includes. Delimiters may overlap, and the first counts."""
         look_back = _LOOK_BACK_BYTES
         while True:
-            position = max(self._text.start_offset, start - look_back)
+            position = max(self._source.text.start_offset, start - look_back)
             file.seek(position)
             other_bytes = len(read_exactly(file, start - position).rstrip(self._encoded + b"\r"))
-            if other_bytes or position == self._text.start_offset:
+            if other_bytes or position == self._source.text.start_offset:
                 return file.seek(position + other_bytes)
             look_back *= 2
 

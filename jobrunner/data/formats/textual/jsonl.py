@@ -21,7 +21,7 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.column_names import check_same_columns
 from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
-from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content, open_text
+from jobrunner.data.formats.detection import detect_content, open_text
 from jobrunner.data.formats.dict_rows import rows_of
 from jobrunner.data.formats.file_checks import cheap_to_open, map_files
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
@@ -37,6 +37,7 @@ from jobrunner.data.formats.lazy_imports import (
     value_texts,
     value_types,
 )
+from jobrunner.data.formats.line_starts import line_starts
 from jobrunner.data.formats.options import hints_of, with_hints
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -51,11 +52,12 @@ from jobrunner.data.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
-from jobrunner.data.formats.read_context import ByteRange, ReadContext, unsplittable_error
+from jobrunner.data.formats.read_context import ByteRange, ReadContext
 from jobrunner.data.formats.readers import open_range, path_value
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
+from jobrunner.data.formats.textual.blocks import BLOCK_BYTES, LIST_BYTES, Block, LineFormat, LineSource
 from jobrunner.data.formats.textual.json_documents import (
     ADJACENT_BRACES,
     DocumentLines,
@@ -65,16 +67,7 @@ from jobrunner.data.formats.textual.json_documents import (
     object_starts,
 )
 from jobrunner.data.formats.textual.json_shapes import JsonShape
-from jobrunner.data.formats.textual.lines import (
-    BLOCK_BYTES,
-    LIST_BYTES,
-    BatchReader,
-    LineFormat,
-    LineReader,
-    LineSource,
-    line_starts,
-    split_lines,
-)
+from jobrunner.data.formats.textual.lines import BatchReader, LineReader, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.formats.used_paths import PathStep, UsedPath
@@ -335,11 +328,12 @@ class JsonReader(LineReader):
         # How often a record was found not to be JSON. Blocks are then searched for such records, ever more closely.
         self._surprises = 0
 
-    def _split_block(self, data: bytes) -> Iterator[bytes]:
+    def _blocks(self) -> Iterator[Block]:
+        if not self._source.start:
+            self._open_document()
         # A dataset converts each list of records to one record batch.
-        if self._hints.wants_long_lists:
-            return iter([data])
-        return super()._split_block(data)
+        are_long = self._hints.wants_long_lists or isinstance(self, BatchReader)
+        return self._source.blocks(0 if are_long else LIST_BYTES, self._take_records)
 
     def _record_starts(self) -> Sequence[int]:
         blank = _BLANK.encode() + b"\n"
@@ -351,14 +345,14 @@ class JsonReader(LineReader):
     def _record_ends(self, data: bytes) -> list[int]:
         return sorted([*super()._record_ends(data), *self._cuts_within_lines(data)])
 
-    def _has_known_records(self, data: bytes, start: int) -> bool:
-        # `data` may have further line breaks.
+    def _has_known_records(self) -> bool:
+        # That text may have further line breaks.
         self._surprises += 1
         return False
 
     def _without_malformed(self, data: bytes) -> bytes:
         """Return a block without the records that are not JSON, if those are skipped and one has been seen."""
-        if not self._surprises or self.skip_record is None or len(data) < 2 or self._text.encoding != "utf-8":
+        if not self._surprises or self.skip_record is None or len(data) < 2 or self._source.text.encoding != "utf-8":
             return data
         if self._errors == "strict" and not data.isascii():
             self._drop_undecodable()
@@ -369,7 +363,7 @@ class JsonReader(LineReader):
             suspects += self._malformed_records()
         reasons = {}
         for index in set(suspects).difference(self._dropped):
-            line = self._text.decode_losslessly(data[slice(*self._span_of(index))])[0].rstrip("\r\n")
+            line = self._source.text.decode_losslessly(data[slice(*self._span_of(index))])[0].rstrip("\r\n")
             if line.strip(_BLANK) and (reason := self._problem_of(line, self._offset + int(starts[index]))):
                 reasons[index] = reason
         self._drop(reasons)
@@ -413,7 +407,7 @@ class JsonReader(LineReader):
 
     def _cuts_within_lines(self, data: bytes) -> Iterator[int]:
         """Yield the offsets of the records that follow an object in their line. Raises BadInput."""
-        is_whole_file = self._offset == self._text.start_offset and b"\n" not in data
+        is_whole_file = self._offset == self._source.text.start_offset and b"\n" not in data
         if not is_whole_file and not ADJACENT_BRACES.search(data):
             return
 
@@ -431,23 +425,20 @@ class JsonReader(LineReader):
         message = f"{self.url}: the JSON object at byte {offset} is malformed; {reason}"
         return BadInput(message, url=self.url, offset=offset)
 
-    def _open(self) -> tuple[BinaryIO, int, int, int]:
-        file, size, start, end = super()._open()
-        if start:
-            return file, size, start, end
-        head = self._text.head
+    def _open_document(self) -> None:
+        """Turn an array or indented objects into lines. Raises BadInput."""
+        source = self._source
+        file = source.text.file
+        head = source.text.head
+        is_array = head.lstrip().startswith(b"[")
         # Read past the first line, to see whether more lines follow.
-        if head.lstrip().startswith(b"["):
+        if is_array:
             head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
-            self._text = msgspec.structs.replace(self._text, head=head)
+            source.text = msgspec.structs.replace(source.text, head=head)
         self._refuse_other_spellings(head)
-        if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
-            return file, size, start, end
-        if end < size:
-            raise unsplittable_error(self.url)
-        lines = DocumentLines(file, self.url, is_array=head.lstrip().startswith(b"["), offset=self._text.start_offset)
-        self._text = msgspec.structs.replace(self._text, head=lines.convert(head))
-        return cast(BinaryIO, lines), UNBOUNDED_SIZE, 0, UNBOUNDED_SIZE
+        if is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
+            lines = DocumentLines(file, self.url, is_array=is_array, offset=source.text.start_offset)
+            source.read_whole(msgspec.structs.replace(source.text, file=lines, head=lines.convert(head)))
 
     def _refuse_other_spellings(self, head: bytes) -> None:
         """Raise BadInput if the file spells a used field differently. The submitter opens only some remote files."""
@@ -456,7 +447,9 @@ class JsonReader(LineReader):
         absent = [name for name in used if name not in supplied and name.isascii() and f'"{name}"'.encode() not in head]
         if not absent or is_local(self.url):
             return
-        names = sorted(set().union(*_objects_in(head[:_FIRST_OBJECTS_BYTES].decode(self._text.encoding, "replace"))))
+        names = sorted(
+            set().union(*_objects_in(head[:_FIRST_OBJECTS_BYTES].decode(self._source.text.encoding, "replace")))
+        )
         fields = [("the job", absent), (self.url, names)]
         try:
             check_same_columns(fields, selected=used, declared=self.options.types, may_be_unrelated=True)
@@ -500,7 +493,11 @@ class JsonReader(LineReader):
         """The parts of the records that a dataset uses, or None if the records must be decoded whole."""
         hints = self._hints
         columns = self.options.columns
-        if hints.used_paths is None or self._text.encoding != "utf-8" or any(map(_SPECIAL_CHARACTER.search, columns)):
+        if (
+            hints.used_paths is None
+            or self._source.text.encoding != "utf-8"
+            or any(map(_SPECIAL_CHARACTER.search, columns))
+        ):
             return None
 
         paths = {*hints.used_paths, *self._checked_paths()}
@@ -601,7 +598,7 @@ class JsonReader(LineReader):
                 raise self._error(index, f"columns= takes only top-level fields, not {name!r}; {fix}").as_fatal()
 
     def _decode_fields(self, data: bytes, columns: tuple[str, ...], parse_float: type[str] | None) -> list[Any]:
-        if self._text.encoding == "utf-8" and "".join(columns).isascii():
+        if self._source.text.encoding == "utf-8" and "".join(columns).isascii():
             with suppress(msgspec.DecodeError, RecursionError):
                 return _decode_lines(data, _decoder(columns or None, parse_float))
         spans = pairwise([0, *self._cuts_within_lines(data), len(data)])
@@ -624,7 +621,7 @@ class JsonReader(LineReader):
         except (ValueError, RecursionError) as error:
             self._surprises += 1
             offset = self.position(index).offset
-            raise self._error_at(offset, self._problem_of(line, offset) or _TOO_DEEP) from error
+            raise self._source.error_at(offset, self._problem_of(line, offset) or _TOO_DEEP) from error
 
     def _convert_numbers(self, value: object, kind: str, index: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""

@@ -53,8 +53,9 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.read_context import ByteRange
 from jobrunner.data.formats.record_reader import RecordReader
+from jobrunner.data.formats.textual.blocks import LineFormat, LineSource
 from jobrunner.data.formats.textual.delimited_text import DelimitedReader
-from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineReader, LineSource, split_lines
+from jobrunner.data.formats.textual.lines import BatchReader, LineReader, split_lines
 from jobrunner.support.dates import Standard
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.column_types import ColumnType

@@ -63,7 +63,7 @@ rows = st.builds(lambda *parts: b"%s,%s%s" % parts, fields, fields, st.sampled_f
 @given(st.lists(rows, max_size=8), st.lists(st.integers(0, 99), max_size=4), st.integers(1, 200), st.booleans())
 @example([b'x,"1,2\n3,4\n5,6\n7,8\n"\n', b"y,z\n"], list(range(99)), 40, False)
 def test_csv_ranges_give_each_row_once(rows: list[bytes], cuts: list[int], text_bytes: int, batches: bool) -> None:
-    with TemporaryDirectory() as directory, patch("jobrunner.data.formats.textual.lines.LIST_BYTES", 3):
+    with TemporaryDirectory() as directory, patch("jobrunner.data.formats.textual.csv_reader.LIST_BYTES", 3):
         file = stored(Path(directory, "in"), gzip.compress(b'\xef\xbb\xbfa,"b\nc"\n' + b"".join(rows)))
         split = replace(file, cut=TextRanges(2, text_bytes))
         assert outcome(split, Csv(), cuts, batches=batches) == outcome(file, Csv(), [], batches=batches)

@@ -93,7 +93,6 @@ def test_nothing_is_inferred_without_proof_or_against_an_option(text, options, f
         ("bolt,4.5\nnut,17\n", r"line 1: '4.5'.*names=", {"names": ["item", "stock"]}),
         ("bolt,4\nnut,17\n", r"line 1: '4'.*names=", {"names": ["item", "stock"]}),
         ("bolt,1990\nnut,1985\n", r"line 1: '1990'.*names=", {"names": ["item", "year"]}),
-        ("item;a|b\nbolt;c|d\nnut;e|f\n", "line 1: .*delimiter=", {"delimiter": ";"}),
         ("item,stock\nbolt,4\nnut\n", 'line 3 .*ragged="fill"', {"ragged": "fill"}),
         ("Inventory\nitem,size\nbolt,S\nnut,M\n", "line 2 .*skip_rows=", {"skip_rows": 1}),
         ('item,size\n"bolt,S\nnut,M\n', 'line 2 .*not closed.*quote=""', {"quote": ""}),
@@ -110,7 +109,11 @@ def test_refusal_names_the_line_and_an_option_that_helps(text, message, options)
     [
         ("item,stock\nbolt,4\n,\nnut,17\n", "line 3: this row is empty"),
         ("item,stock\nbolt,4\nnut,17\nTotal,21\n", "line 4: the row with 'Total' may hold totals"),
-        ("item,stock\nbolt,4\nnut,17\n,21\n", "line 4: the row with '21' may hold totals"),
+        ("item,stock\nTotal,21\nbolt,4\nnut,17\n", "line 2: the row with 'Total' may hold totals"),
+        ("item,stock\nbolt,4\nnut,17\nSUM:,21\nSource: us,\n", "line 4: the row with 'SUM:' may hold totals"),
+        ('hall;item;stock\n1;bolt;4\n1;"Bolt total";4\n2;nut;17\n', "line 3: the row with 'Bolt total' may hold"),
+        ("item,stock\nbolt,4\nnut,17\nTotal stock,21\n", "line 4: the row with 'Total stock' may hold totals"),
+        ("item;a|b\nbolt;c|d\nnut;e|f\n", "line 1: both ';' and '|' could separate the fields"),
         ("item,2025\nnut,17\n", "line 1: '2025' looks like a value"),
     ],
 )
@@ -119,7 +122,7 @@ def test_row_that_may_be_no_data_is_reported(text, warning, caplog):
     assert warning in caplog.text
 
 
-@pytest.mark.parametrize("label", ["Total", "", "Total stock"])
+@pytest.mark.parametrize("label", ["Total", " Grand total: ", "SUMME"])
 def test_row_of_totals_is_not_added_to_its_rows(label):
     text = f"item,x\nbolt,4\nnut,17\n{label},21\n"
     with pytest.raises(jr.SpecError, match=r"a.csv, line 4: .*filter.*types=\{'x': 'int64'\}"):
@@ -127,6 +130,16 @@ def test_row_of_totals_is_not_added_to_its_rows(label):
     assert values_of(saved(text).filter(jr.col("item").is_in(["bolt", "nut"])).aggregate(x=jr.Sum("x"))) == [21]
     assert values_of(saved(text, types={"x": "int64"}).aggregate(x=jr.Sum("x"))) == [42]
     assert values_of(saved(text).sort("x")) == [4, 17, 21]
+
+
+def test_word_for_totals_is_found_in_a_column_that_is_not_read(caplog):
+    assert values_of(saved("item,x\nTotal,4\nbolt,4\n", columns=["x"]).aggregate(x=jr.Sum("x"))) == [8]
+    assert "line 2: the row with 'Total'" in caplog.text
+
+
+def test_word_for_totals_within_other_text_is_no_label(caplog):
+    saved('note,x\n"a,total,b",1\nthe sum of all fears,2\nsummer,3\nTotal,\n').count()
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def typed(format: Csv, path: Path, **context: Any) -> list[dict[str, Any]]:
 def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(csv_sampling, "SAMPLE_BYTES", 800)
     monkeypatch.setattr(csv_sampling, "SAMPLE_BLOCK_BYTES", 100)
-    monkeypatch.setattr("jobrunner.data.formats.textual.lines.HEAD_BYTES", 100)
+    monkeypatch.setattr("jobrunner.data.formats.textual.blocks.HEAD_BYTES", 100)
 
 
 # Python parses text with escapes, and Arrow the rest.
@@ -123,7 +123,7 @@ def test_later_misfit_fails_with_place_and_fix(tmp_path: Path, value: str, advic
     with pytest.raises(BadInput) as caught:
         read_file(Csv().with_columns(pa.schema([("a", "int64")])), path, **context)
     assert not isinstance(caught.value, BadRecord)
-    assert f"{path}, line 6, column 'a': {value!r} does not fit int64" in str(caught.value)
+    assert f"{path}, line 6 at byte 17: column 'a': {value!r} does not fit int64" in str(caught.value)
     assert advice in str(caught.value)
 
 

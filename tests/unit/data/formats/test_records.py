@@ -18,7 +18,7 @@ from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.read_context import ByteRange, ReadContext, ignore_record
 from jobrunner.data.formats.readers import open_range, read_whole
-from jobrunner.data.formats.textual.lines import LIST_BYTES
+from jobrunner.data.formats.textual.blocks import LIST_BYTES
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan

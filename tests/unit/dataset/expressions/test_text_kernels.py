@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 import jobrunner as jr
 from jobrunner.data.columns import texts
 from jobrunner.data.columns.arrow import python_values
+from jobrunner.data.formats.csv.writer import CsvTextEncoder
 from jobrunner.data.formats.dict_rows import rows_of
-from jobrunner.data.formats.textual.csv import CsvTextEncoder
 from jobrunner.data.formats.textual.jsonl import JsonTextEncoder
 from jobrunner.dataset.expressions import parsing
 from jobrunner.dataset.expressions.evaluation import Evaluator

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
-from jobrunner.data.formats.textual.csv_layout import NULL_SPELLINGS
+from jobrunner.data.formats.csv.layout import NULL_SPELLINGS
 from jobrunner.data.formats.values.notations import (
     DATE_FORMATS,
     NUMBER_PATTERNS,

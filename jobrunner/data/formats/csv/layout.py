@@ -9,17 +9,17 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
-from jobrunner.data.formats.textual.csv_escapes import DatabaseTextReader, with_doubled_quotes
-from jobrunner.data.formats.textual.csv_options import CsvOptions
+from jobrunner.data.formats.csv.dialect import Dialect
 
 if TYPE_CHECKING:
-    import _csv
+    from jobrunner.data.formats.textual.csv_options import CsvOptions
 
 DELIMITERS = ",;\t|"
 COLUMNS_MAX = 100_000
@@ -43,10 +43,9 @@ class LayoutError(ValueError):
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
-    delimiter: str
+    dialect: Dialect
     skipped_lines: int = 0  # The lines above the header, or above the first row if there is none.
-    skips_spaces: bool = False  # The spaces after a delimiter are no part of the field.
-    is_padded: bool = False  # Neither are the spaces before it, as in columns that are aligned.
+    header_lines: int = 0
     first_row: Sequence[str] = ()
     inferred: Sequence[str] = ()  # What no option has stated, for the log.
     doubt: str = ""  # Another layout that is possible, for a warning. It starts with the line.
@@ -75,42 +74,30 @@ class _Table(msgspec.Struct, frozen=True):
         return widths.count(widths[0]) / len(widths)
 
 
-def parse_rows(
-    lines: Iterable[str], options: CsvOptions, delimiter: str, *, skips_spaces: bool, strict: bool = True
-) -> _csv.Reader:
-    """Return an iterator of the rows in these lines. It raises csv.Error."""
-    quote, escape = options.quote, options.escape
-    if escape and not quote:
-        return cast("_csv.Reader", DatabaseTextReader(lines, delimiter=delimiter, escape=escape, strict=strict))
-    if escape:
-        lines = with_doubled_quotes(lines, delimiter=delimiter, quote=quote, escape=escape, strict=strict)
-    quoting: Any = csv.QUOTE_MINIMAL if quote else csv.QUOTE_NONE
-    dialect: dict[str, Any] = {"quotechar": quote or None, "skipinitialspace": skips_spaces, "strict": strict}
-    return csv.reader(lines, delimiter=delimiter, quoting=quoting, **dialect)
-
-
-def find_layout(lines: Sequence[str], options: CsvOptions, *, default_delimiter: str) -> Layout:
+def find_layout(lines: Sequence[str], options: CsvOptions, default: Dialect) -> Layout:
     """Return the layout of the file that starts with these complete lines. Raises LayoutError."""
     start = options.skip_rows
-    delimiters = options.delimiter or default_delimiter + DELIMITERS.replace(default_delimiter, "")
+    delimiters = options.delimiter or default.delimiter + DELIMITERS.replace(default.delimiter, "")
     if lines and not start and (stated := _SEPARATOR_LINE.fullmatch(lines[0])):
         start = 1
         delimiters = options.delimiter or stated[1]
 
     table = _best_table(lines, start, options, delimiters)
     delimiter = table.delimiter
-    inferred = [f"delimiter={delimiter!r}"] if delimiter != default_delimiter else []
+    dialect = replace(default, delimiter=delimiter)
+    inferred = [f"delimiter={delimiter!r}"] if delimiter != default.delimiter else []
     if not table.rows:
-        return Layout(delimiter=delimiter, skipped_lines=len(lines) if options.open_source().has_header else start)
+        return Layout(dialect=dialect, skipped_lines=len(lines) if options.open_source().has_header else start)
 
     line = table.rows[0].line
     if len(table.rows[0].cells) > COLUMNS_MAX:
         raise LayoutError(
             f"line {line + 1}: it has more than {COLUMNS_MAX} columns; check delimiter=, or use read_text"
         )
-    cells = next(parse_rows(lines[line:], options, delimiter, skips_spaces=False, strict=False))
+    reader = dialect.reader(lines[line:], strict=False)
+    cells = [cell or "" for cell in next(reader)]
     if not options.open_source().has_header:
-        return Layout(delimiter=delimiter, skipped_lines=start, first_row=cells, inferred=inferred, doubt=table.doubt)
+        return Layout(dialect=dialect, skipped_lines=start, first_row=cells, inferred=inferred, doubt=table.doubt)
 
     if _WEB_PAGE.match(lines[line]):
         raise LayoutError(f"line {line + 1}: this is a web page, not CSV; check the download, or use read_text")
@@ -118,21 +105,21 @@ def find_layout(lines: Sequence[str], options: CsvOptions, *, default_delimiter:
         inferred.append(f"skip_rows={line}")
 
     # Trimming only the names would leave a space in each value, which then matches nothing.
-    cells = [cell or "" for cell in cells]
     is_spaced = len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:])
     skips_spaces = is_spaced and not options.escape and f"{delimiter} " in lines[line]
     if skips_spaces:
-        cells = next(parse_rows(lines[line:], options, delimiter, skips_spaces=True, strict=False))
+        reader = replace(dialect, skips_spaces=True).reader(lines[line:], strict=False)
+        cells = next(reader)
+        dialect = replace(dialect, skips_spaces=True, is_padded=all(cell.endswith(" ") for cell in cells[:-1]))
         inferred.append("spaces after delimiters")
 
     names = [cell if _is_quoted(cell, lines[line], options) else cell.strip() for cell in cells]
     if len(set(names)) < len(set(cells)):
         names = cells
     return Layout(
-        delimiter=delimiter,
+        dialect=dialect,
         skipped_lines=line,
-        skips_spaces=skips_spaces,
-        is_padded=skips_spaces and all(cell.endswith(" ") for cell in cells[:-1]),
+        header_lines=reader.line_num,
         first_row=names,
         inferred=inferred,
         doubt=_doubt_about_header(table, lines, options) or table.doubt,
@@ -147,7 +134,7 @@ def _is_quoted(cell: str, line: str, options: CsvOptions) -> bool:
 
 
 def _best_table(lines: Sequence[str], start: int, options: CsvOptions, delimiters: str) -> _Table:
-    """Return the most regular table. The first delimiter is the default, which wins a tie. Raises LayoutError."""
+    """Return the most regular table, and of several the earliest and widest. The first delimiter is the default."""
     if header := _evident_header(lines, start, options, delimiters):
         return _Table(delimiters[0], [header])
     default = _table(lines, start, options, delimiters[0])
@@ -160,21 +147,16 @@ def _best_table(lines: Sequence[str], start: int, options: CsvOptions, delimiter
         tables = [table for table in tables if len(table.rows[0].cells) == len(options.names)]
     if not tables:
         doubts = (table.doubt for table in (default, *others) if table.doubt)
-        return msgspec.structs.replace(default, doubt=next(doubts, ""))
+        return replace(default, doubt=next(doubts, ""))
 
-    tables = [table for table in tables if not any(_has_as_row(other, table) for other in tables)]
-    regularity = max(table.regularity for table in tables)
-    best, *rivals = (table for table in tables if table.regularity == regularity)
-    if not rivals:
+    ranks = [(table.regularity, -table.rows[0].line) for table in tables]
+    rivals = [table for table, rank in zip(tables, ranks, strict=True) if rank == max(ranks)]
+    # Semicolons are the usual reason for commas in every row.
+    best = max(rivals, key=lambda table: (len(table.rows[0].cells), table.delimiter == ";"))
+    if len(rivals) == 1:
         return best
-    rival = rivals[0]
-    problem = f"line {best.rows[0].line + 1}: both {best.delimiter!r} and {rival.delimiter!r} could separate the fields"
-    if best is not default:
-        raise LayoutError(f"{problem}; say which with delimiter=")
-    has_decimal_commas = any("," in value for value in _values_of(rival))
-    if rival.delimiter == ";" and has_decimal_commas and len(_values_of(rival)) >= len(_values_of(best)):
-        best = rival
-    return msgspec.structs.replace(best, doubt=f"{problem}; it is read with delimiter={best.delimiter!r}")
+    problem = f"both {' and '.join(repr(table.delimiter) for table in rivals)} could separate the fields"
+    return replace(best, doubt=f"line {best.rows[0].line + 1}: {problem}; it is read with delimiter={best.delimiter!r}")
 
 
 def _evident_header(lines: Sequence[str], start: int, options: CsvOptions, delimiters: str) -> _Row | None:
@@ -184,26 +166,16 @@ def _evident_header(lines: Sequence[str], start: int, options: CsvOptions, delim
         return None
     if _is_comment(first) or any(delimiter in lines[first.line] for delimiter in delimiters[1:]):
         return None
-    rows = parse_rows(
-        lines[first.line : first.line + EXAMINED_ROWS], options, delimiters[0], skips_spaces=False, strict=False
-    )
+    dialect = replace(options.open_source().dialect, delimiter=delimiters[0])
+    rows = dialect.reader(lines[first.line : first.line + EXAMINED_ROWS], strict=False)
     return first if set(map(len, rows)) == {first.filled} else None
-
-
-def _has_as_row(table: _Table, later: _Table) -> bool:
-    """Return whether the header of a later table is an ordinary row of this one, like the "title" above it."""
-    first, header = table.rows[0], later.rows[0]
-    is_row = any(row.line == header.line and len(row.cells) == len(first.cells) for row in table.rows[1:])
-    return is_row and table.regularity > 0.5 and len(first.cells) >= len(header.cells)
-
-
-def _values_of(table: _Table) -> list[str]:
-    return [cell for row in table.rows for cell in row.cells if VALUE.fullmatch(cell)]
 
 
 def _rows(lines: Sequence[str], start: int, options: CsvOptions, delimiter: str) -> Iterator[_Row]:
     """Yield the rows from line `start` on. One with malformed quotes counts as a single cell."""
-    reader = parse_rows(lines[start:], options, delimiter, skips_spaces=delimiter != " ")
+    reader = replace(options.open_source().dialect, delimiter=delimiter, skips_spaces=delimiter != " ").reader(
+        lines[start:]
+    )
     while (line := start + reader.line_num) < len(lines):
         try:
             cells = [(cell or "").strip() for cell in next(reader)]

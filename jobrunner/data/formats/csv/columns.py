@@ -1,0 +1,162 @@
+"""The conversion of CSV fields to typed values, as dicts or as a record batch.
+
+A value that does not fit a declared type makes its row bad. If the type was only inferred, the row is valid, and
+skipping it would lose data, so `MisfitError` is raised.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from jobrunner.data.formats.csv.layout import NULL_SPELLINGS
+from jobrunner.data.formats.csv.rows import Rows
+from jobrunner.data.formats.dict_rows import dicts_of
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, notations, np, pa, pc, value_texts
+
+STRING = "string"
+
+type Misfits = dict[int, str]  # Why values do not fit, by their index among the good rows.
+
+
+class Column(msgspec.Struct, frozen=True, kw_only=True):
+    """How a column is read. The file may lack it."""
+
+    name: str
+    type_name: str
+    null_values: Sequence[str] = ()
+    notation: str = ""
+    is_inferred: bool = False
+    is_recorded: bool = False  # Earlier loads have settled the inferred type, so a row may be bad because of it.
+    finds_all_misfits: bool = False  # Otherwise the first is enough, since it fails the job.
+    is_utf8: bool = True  # The file has the same bytes as the text.
+
+
+class MisfitError(ValueError):
+    """A value that stops the job, even if bad rows are skipped. `row` is its index among the good rows."""
+
+    def __init__(self, column: Column, row: int, reason: str) -> None:
+        self.column = column
+        self.row = row
+        self.reason = reason
+
+
+def to_dicts(rows: Rows, columns: Sequence[Column]) -> tuple[list[dict[str, Any]], Misfits]:
+    """Convert the result of `split`, and omit the rows that do not fit. Raises MisfitError."""
+    if not columns:
+        return [{} for _ in range(rows.count)], {}
+    values = []
+    misfits: Misfits = {}
+    for column in columns:
+        fields = rows.columns.get(column.name) or [None] * rows.count
+        if column.type_name != STRING:
+            typed, own_misfits = _convert(arrow.text_column(fields), column)
+            fields = arrow.python_values(typed)
+            misfits = own_misfits | misfits
+        elif nulls := frozenset(column.null_values):
+            fields = [None if field in nulls else field for field in fields]
+        values.append(fields)
+
+    dicts = dicts_of([column.name for column in columns], values)
+    return [row for index, row in enumerate(dicts) if index not in misfits] if misfits else dicts, misfits
+
+
+def to_batch(rows: Rows, columns: Sequence[Column]) -> tuple[pa.RecordBatch, Misfits]:
+    """Convert the result of `split_with_arrow`, and omit the rows that do not fit. Raises MisfitError."""
+    arrays = {}
+    misfits: Misfits = {}
+    for column in columns:
+        if column.name in rows.columns:
+            arrays[column.name], own_misfits = _convert(rows.columns[column.name], column)
+            misfits = own_misfits | misfits
+        else:
+            arrays[column.name] = pa.nulls(rows.count, value_texts.named_type(column.type_name))
+
+    batch = pa.RecordBatch.from_struct_array(arrow.struct_of(arrays, rows.count))
+    if not misfits:
+        return batch, misfits
+    is_kept = np.ones(len(batch), bool)
+    is_kept[list(misfits)] = False
+    return batch.filter(arrow.array_of(is_kept, pa.bool_())), misfits
+
+
+def with_nulls(texts: pa.Array, null_values: Sequence[str]) -> pa.Array:
+    if not null_values:
+        return texts
+    is_null = pc.is_in(texts, arrow.text_column(null_values))
+    return pc.if_else(is_null, pa.nulls(len(texts), pa.string()), texts) if is_null.true_count else texts
+
+
+def _convert(texts: pa.Array, column: Column) -> tuple[pa.Array, Misfits]:
+    """Give a column its type. Raises MisfitError."""
+    kind = value_texts.named_type(column.type_name)
+    texts = with_nulls(texts, column.null_values)
+    if arrow_types.contains_type(kind, _is_binary):
+        _refuse_ambiguous_bytes(texts, column)
+    plain = notations.in_plain_notation(texts, column.notation) if column.notation else texts
+
+    may_skip = not column.is_inferred or column.is_recorded
+    if may_skip and column.finds_all_misfits:
+        typed, rows = value_texts.parse_fitting(plain, kind, is_inferred=column.is_inferred)
+    else:
+        try:
+            return value_texts.parse_texts(plain, kind, is_inferred=column.is_inferred), {}
+        except value_texts.TextParseError as error:
+            typed, rows = pa.nulls(len(texts), kind), np.array([error.row])
+    if not len(rows):
+        return typed, {}
+
+    if column.is_inferred:
+        # A number that merely does not fit a recorded type is valid, so its row must never be skipped.
+        are_numbers = arrow.numbers_of(value_texts.are_numbers(plain.take(arrow.number_column(rows))))
+        if are_numbers.any() or not may_skip:
+            raise _inference_error(texts, int(rows[are_numbers.argmax()]), column, kind)
+    values = arrow.python_values(texts.take(arrow.number_column(rows)))
+    reasons = {text: _describe_misfit(text, column, kind) for text in set(values)}
+    return typed, {row: reasons[text] for row, text in zip(rows.tolist(), values, strict=True)}
+
+
+def _describe_misfit(text: str, column: Column, kind: pa.DataType) -> str:
+    reason = f"column {column.name}: {text!r:.100} is not a valid {shown_type(kind)}"
+    if column.is_inferred:
+        reason += f", the type that earlier loads inferred; to accept it, pass types={{{column.name!r}: 'string'}}"
+    if advice := _option_advice(text, column, kind):
+        reason += f"; {advice}"
+    return reason
+
+
+def _inference_error(texts: pa.Array, row: int, column: Column, kind: pa.DataType) -> MisfitError:
+    (text,) = arrow.python_values(texts[row : row + 1])
+    is_float = kind == pa.int64() and value_texts.infer_type(texts[: row + 1]) == pa.float64()
+    advice = f"declare its type, as in types={{{column.name!r}: {'float64' if is_float else STRING!r}}}"
+    if option_advice := _option_advice(text, column, kind):
+        advice = f"{option_advice}, or {advice}"
+    problem = f"{text!r:.100} does not fit {shown_type(kind)}, the type that was inferred from a sample"
+    return MisfitError(column, row, f"column {column.name!r}: {problem}; {advice}")
+
+
+def _option_advice(text: str, column: Column, kind: pa.DataType) -> str:
+    """Return the option with which a value would fit, or ""."""
+    if text in NULL_SPELLINGS and not (column.finds_all_misfits and (column.is_recorded or not column.is_inferred)):
+        return f"pass null_values={[*column.null_values, text]} to read it as None"
+    return notations.notation_advice(text, kind)
+
+
+def _refuse_ambiguous_bytes(texts: pa.Array, column: Column) -> None:
+    r"""Raise MisfitError unless the fields are plain text. \x4142 is two bytes in PostgreSQL, but three in DuckDB."""
+    # \xed\xb2 and \xed\xb3 start the surrogates that stand for undecodable bytes.
+    pattern = r"\\|\xed[\xb2\xb3]" if column.is_utf8 else r"[\\\x80-\xff]"
+    rows = pc.indices_nonzero(pc.match_substring_regex(texts.view(pa.binary()), pattern))
+    if len(rows):
+        reason = "CSV has no standard for bytes that are escaped or not UTF-8; read them as text, or use Parquet"
+        raise MisfitError(column, rows[0].as_py(), f"column {column.name}: {reason}")
+
+
+def _is_binary(data_type: pa.DataType) -> bool:
+    return arrow_types.family(data_type) is arrow_types.Family.BYTES
+
+
+def shown_type(data_type: pa.DataType) -> str:
+    return str(data_type).replace("double", "float64")

@@ -1,0 +1,22 @@
+"""The offsets of the lines of a block, found with NumPy."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from jobrunner.data.formats.lazy_imports import np
+
+if TYPE_CHECKING:
+    from jobrunner.data.columns.arrow import Integers
+
+
+def line_starts(data: bytes, *, quote: str = "", blank: bytes = b"") -> Integers:
+    """Return the offsets of the lines that start outside quotes, except those that consist of the bytes `blank`."""
+    codes = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(codes[:-1] == ord("\n"))
+    if quote and quote.encode() in data:
+        ends = ends[np.searchsorted(np.flatnonzero(codes == ord(quote)), ends) % 2 == 0]
+    starts = np.concatenate([[0], ends + 1, [len(data)]])
+    suspects = np.flatnonzero(codes[starts[:-1]] <= ord(" ")).tolist() if data and blank else []
+    blank_lines = [line for line in suspects if not data[starts[line] : starts[line + 1]].strip(blank)]
+    return np.delete(starts[:-1], blank_lines)
