@@ -5,7 +5,9 @@ from typing import Annotated
 import typer
 
 from jobrunner.cli.options import ConfigOpt, SetOpt
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import StorageOptions
+from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.settings.loader import load_settings
 
 PathArg = Annotated[
@@ -35,14 +37,19 @@ def head(
     Examples:
       jobrunner head orders.csv
       jobrunner head s3://bucket/sales -n 3
-      jobrunner head flights.csv.zip --format csv:null_values=NA
+      jobrunner head flights.csv.zip --format csv:null_values=n/a
       jobrunner head export.dat --format 'csv:delimiter=;'
       jobrunner head shop.sales --format iceberg:catalog=./lake
       jobrunner head orders --format database:url=postgresql://db/shop
     """
-    from jobrunner.dataset.api.display import format_table
-    from jobrunner.dataset.api.first_rows import first_rows
+    from jobrunner.dataset.api.any_source import dataset_at
+    from jobrunner.dataset.api.sources import read
 
     settings = load_settings(config, sets or ())
-    with StorageOptions(settings.storage).applied():
-        print(format_table(first_rows(path, rows, format=format, settings=settings)))
+    try:
+        with StorageOptions(settings.storage).applied(), storage_errors("input"):
+            dataset = read(path, format) if format else dataset_at(path, rows_min=rows)
+        dataset.show(rows, settings=settings)
+    except TaskError as error:
+        # The input is at fault, and the user has started no job.
+        raise SpecError(error.message) from error

@@ -9,5 +9,5 @@ stored_results     deleting the files of materialize()
 local_execution    the rule for running a query in this process
 slow_paths         the advice of explain()
 spellings          suggestions for the method names of pandas, Polars and Spark
-display            tables as text; `first_rows` reads those of `jobrunner head`
+display            tables as text; `any_source` finds the dataset for `jobrunner head`
 """

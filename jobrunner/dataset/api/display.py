@@ -1,4 +1,4 @@
-"""Formatting a table as text for a terminal, for `show()` and `jobrunner head`.
+"""Formatting a table as text for a terminal, for `show()`.
 
 id     name    price
 int64  string  decimal128(10, 2)

@@ -8,12 +8,11 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.api.first_rows import first_rows
+from jobrunner.dataset.api.any_source import dataset_at
 from jobrunner.dataset.cache.directory import Directory
 from jobrunner.dataset.cache.encoding import key_of
 from jobrunner.dataset.cache.store import Store
 from jobrunner.support.errors import NonRetryableError
-from jobrunner.support.settings.structs import Settings
 from tests.support.stores.azure import new_azure_clients
 
 SERVERS = {"s3": "seaweed_server", "gs": "fake_gcs_server", "abfs": "azurite_server"}
@@ -61,4 +60,4 @@ def test_second_job_pays_only_for_new_rows(url: str, tmp_path: Path, monkeypatch
     for count in (3, 5):
         assert jr.from_items(range(count)).map(double, cache=url).collect(inline=True) == [*range(0, 2 * count, 2)]
         assert len(Path("calls").read_text()) == count
-    assert sorted(first_rows(url, 10, format=None, settings=Settings())["answer"].to_pylist()) == [0, 2, 4, 6, 8]
+    assert sorted(row["answer"] for row in dataset_at(url, rows_min=10).collect()) == [0, 2, 4, 6, 8]

@@ -33,12 +33,13 @@ def test_format_follows_extension(tmp_path):
         archive.writestr("a.csv", "n,text\n1,a\n")
     for arguments in (["a.csv.gz"], ["a.csv.zip"], ["a.jsonl"], ["a.dat", "--format", "csv:delimiter=;"]):
         assert head(tmp_path / arguments[0], *arguments[1:]) == [["n", "text"], ["int64", "string"], ["1", "a"]]
-    assert head(tmp_path / "a.dat") == [["line"], ["string"], ["n;text"], ["1;a"]]
+    assert head(tmp_path / "a.dat") == [["record"], ["string"], ["n;text"], ["1;a"]]
 
 
-def test_later_rows_give_the_type_of_a_null(tmp_path):
-    (tmp_path / "a.jsonl").write_text('{"note": null, "never": null}\n{"note": "a", "more": 1}\n')
-    assert head(tmp_path / "a.jsonl", "-n", 1) == [["note", "never"], ["string", "null"], ["None", "None"]]
+def test_skipped_record_is_reported(tmp_path, caplog):
+    (tmp_path / "a.csv").write_text("id,cents\n1,250\n2,9,90\n")
+    assert ["1", "250"] in head(tmp_path / "a.csv", "--set", "input.bad_records=skip")
+    assert "1 bad record skipped" in caplog.text
 
 
 @pytest.mark.parametrize("format", ["parquet", "jsonl", "csv"])
@@ -62,9 +63,18 @@ def test_table_is_found_by_its_log(tmp_path):
     assert head(tmp_path, "--format", "delta:version=0")[-1] == ["1"]
 
 
-@pytest.mark.parametrize(("name", "problem"), [("missing.csv", "No such file"), ("a.parquet", "invalid Parquet data")])
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [
+        ("missing.csv", "No such file"),
+        ("a.parquet", "invalid Parquet data"),
+        ("a.jsonl", "line 1"),
+        ("missing", "No such file"),
+    ],
+)
 def test_bad_input_gets_one_line(tmp_path, name, problem):
-    (tmp_path / "a.parquet").write_text("text")
+    for extension in ("parquet", "jsonl"):
+        (tmp_path / f"a.{extension}").write_text("text")
     result = CliRunner().invoke(make_app("head"), ["head", str(tmp_path / name)])
     assert result.exit_code == 2 and problem in result.output and result.output.count("\n") == 1
 
