@@ -13,7 +13,6 @@ Common types are built from buffers, because `pa.array` imports pandas, which ta
 from __future__ import annotations
 
 import base64
-import sys
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
@@ -67,6 +66,7 @@ from jobrunner.data.columns.types import (
 from jobrunner.support.dates import Standard
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.spec.column_types import (
+    COLUMNS_MAX,
     ONE_TYPE,
     SCALE,
     ColumnType,
@@ -318,10 +318,11 @@ def check_widths(kind: ColumnType, path: str = "") -> None:
 
 def _check_width(names: Sized, path: str, names_max: int = FIELDS_MAX) -> None:
     if len(names) > names_max:
-        fix = "put data in values, not in names"
-        if path:
-            fix = "use a list of pairs, or declare a map in schema="
-        raise field_error(path, f"more than {names_max} different names; {fix}")
+        raise field_error(path, f"more than {names_max} different names; {_advice_for_names(path)}")
+
+
+def _advice_for_names(path: str) -> str:
+    return "use a list of pairs, or declare a map in schema=" if path else "put data in values, not in names"
 
 
 # --- Python values to arrays -----------------------------------------------------------------------------------------
@@ -429,7 +430,7 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
     if kind is dict:
         if target is not None and pa.types.is_map(target):
             return _map_column(list(map(dict.items, values)), target, path)
-        return struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
+        return struct_of_fields(transpose(values, path, names_max=COLUMNS_MAX), len(values), target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
 
@@ -515,10 +516,19 @@ def _mixed_column(values: Sequence[object], target: pa.DataType | None, path: st
     return pa.concat_arrays(columns).take(number_column(original_order))
 
 
+def distinct_names(rows: Sequence[dict[Any, Any]], path: str = "") -> list[Any]:
+    """Return the names of all fields. Raises ColumnTypeError if they are data, as each gets a cell in every row."""
+    names = list(dict.fromkeys(chain.from_iterable(rows)))
+    if len(names) > FIELDS_MAX and len(names) > min(COLUMNS_MAX, FIELDS_MAX + max(map(len, rows))):
+        limits = f"{FIELDS_MAX} different names besides those of the widest row, or {COLUMNS_MAX} columns in all"
+        raise field_error(path, f"more than {limits}; {_advice_for_names(path)}")
+    return names
+
+
 def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> list[str]:
     """Return the names of all fields, in the order in which the rows have them. Raises ColumnTypeError."""
     first_row_names = list(rows[0])
-    names = dict.fromkeys(chain.from_iterable(rows))
+    names = distinct_names(rows, path)
     _check_width(names, path, names_max)
     for name in names:
         if not isinstance(name, str):

@@ -37,6 +37,8 @@ NO_PAIRS = '["null","null"]'
 # In JSON Lines output, the name of the column with each row's JSON, without its partition columns.
 WHOLE_ROW = "\n"
 
+COLUMNS_MAX = 100_000  # Of an input.
+
 DEPTH_MAX = 128  # Maximum nesting depth of a type.
 _FIXED_DEPTH_MAX = 48  # The lists inside one Arrow type, which `DEPTH_MAX` does not count.
 

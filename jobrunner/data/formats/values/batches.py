@@ -5,7 +5,6 @@ split size. Here, a new batch starts whenever the current type cannot represent 
 batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """
 
-import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
@@ -27,6 +26,7 @@ from jobrunner.data.columns.object_reuse import CopiedRecords, is_pair, is_row
 from jobrunner.data.columns.rows import (
     as_dict,
     column_of,
+    distinct_names,
     plain_copy,
     shared_fields,
     struct_of_fields,
@@ -35,7 +35,7 @@ from jobrunner.data.columns.rows import (
 from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
 from jobrunner.support.dates import Standard
 from jobrunner.support.errors import TaskError
-from jobrunner.support.spec.column_types import SCALE
+from jobrunner.support.spec.column_types import COLUMNS_MAX, SCALE
 
 
 class BatchConversionError(TaskError):
@@ -60,7 +60,7 @@ def batch_of_rows(rows: Sequence[Any], schema: pa.Schema, *, unused: Set[str] = 
     def convert(start: int, end: int) -> pa.Array:
         try:
             dicts = [row if type(row) is dict else as_dict(row) for row in rows[start:end]]
-            return _struct_of_used(transpose(dicts, names_max=sys.maxsize) if dicts else {}, len(dicts), schema, unused)
+            return _struct_of_used(transpose(dicts, names_max=COLUMNS_MAX) if dicts else {}, len(dicts), schema, unused)
         except ColumnTypeError as error:
             error.row = start
             raise
@@ -166,7 +166,10 @@ def _batches_of_columns(
 def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequence[object]]:
     if records and (fields := shared_fields(records)):
         return dict(fields)
-    return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
+    try:
+        return {name: [record.get(name) for record in records] for name in distinct_names(records)}
+    except ColumnTypeError as error:
+        raise BatchConversionError(str(error)) from error
 
 
 def _split_into_runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
