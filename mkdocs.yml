@@ -60,6 +60,7 @@ nav:
       - recipes/index.md
       - recipes/daily-partitions.md
       - recipes/web-logs.md
+      - recipes/workbooks.md
       - recipes/daily-totals.md
       - recipes/upserts.md
       - recipes/quality-checks.md

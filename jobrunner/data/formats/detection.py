@@ -44,6 +44,7 @@ _COMPRESSION_MAGIC = (
 )
 _FILES_ADVICE = 'input_format = "files" passes each file to the map function'
 UNPACK_ADVICE = f"unpack it, or {_FILES_ADVICE}"
+_WORKBOOK_ADVICE = "save it as CSV, or use read_files with python-calamine, as in docs/recipes/workbooks.md"
 _BINARY_MAGIC = (  # The magic number, description and advice for each binary format.
     (b"PK\x03\x04", "a ZIP archive", UNPACK_ADVICE),
     (b"PK\x05\x06", "a ZIP archive", UNPACK_ADVICE),
@@ -61,7 +62,7 @@ _BINARY_MAGIC = (  # The magic number, description and advice for each binary fo
     (b"FEA1\x00", "a Feather file of version 1", "write it again as version 2"),
     (b"Obj\x01", "an Avro file", 'input_format = "avro" reads it'),
     (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_FILES_ADVICE}"),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_FILES_ADVICE}"),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", _WORKBOOK_ADVICE),
     (b"\x89PNG\r\n\x1a\n", "an image", _FILES_ADVICE),
     (b"\xff\xd8\xff", "an image", _FILES_ADVICE),
     (b"\x7fELF", "a program", _FILES_ADVICE),
@@ -110,7 +111,7 @@ def is_zip(url: str) -> bool:
 def detect_uncompressed(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
     if head.startswith(b"PK\x03\x04") and _SPREADSHEET_MEMBER.match(head, _FIRST_MEMBER_OFFSET):
-        return DetectedContent(other_format=f"a spreadsheet or an office document: save it as CSV, or {_FILES_ADVICE}")
+        return DetectedContent(other_format=f"a spreadsheet or an office document: {_WORKBOOK_ADVICE}")
     for magic, description, advice in _BINARY_MAGIC:
         if head.startswith(magic):
             return DetectedContent(other_format=f"{description}: {advice}")

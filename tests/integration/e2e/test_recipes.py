@@ -204,6 +204,16 @@ def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+def test_workbook_gives_typed_rows(tmp_path: Path) -> None:
+    rows = read(RECIPES / "workbooks.md", tmp_path)["stock"].collect(inline=True)
+    assert [(row["item"], row["pieces"], str(row["counted"])) for row in rows] == [
+        ("bolt", 4, "2026-12-20"),
+        ("nut", 17, "2026-12-21"),
+        ("washer", None, "None"),
+    ]
+
+
+@pytest.mark.usefixtures("either_way")
 def test_images_are_classified(tmp_path: Path) -> None:
     read(RECIPES / "images.md", tmp_path)
     rows = pyarrow.parquet.read_table(tmp_path / "labels").to_pylist()
