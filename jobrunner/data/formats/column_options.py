@@ -30,11 +30,7 @@ class ColumnOptions(FileInputFormat):
     def _check_column_options(self, *other_list_options: str) -> None:
         """Validate the options and normalize them for storage in a plan. Raises SpecError."""
         for option in ("columns", *other_list_options):
-            texts = getattr(self, option)
-            is_list = isinstance(texts, list | tuple) and all(isinstance(text, str) for text in texts)
-            if not is_list or len(set(texts)) < len(texts):
-                raise SpecError(f"{option}= must be a list of distinct strings, not {texts!r:.200}")
-            force_setattr(cast(Any, self), option, tuple(texts))
+            force_setattr(cast(Any, self), option, distinct_strings(option, getattr(self, option)))
         if not isinstance(self.types, Mapping):
             raise SpecError(f"types= must be a dict such as {{'id': 'string'}}, not {self.types!r:.200}")
         type_names = {name: _type_name(name, kind) for name, kind in self.types.items()}
@@ -70,6 +66,14 @@ class ColumnOptionSource(FileSource):
 
     def declared_types(self) -> dict[str, pa.DataType]:
         return {name: value_texts.named_type(type_name) for name, type_name in self.format.types.items()}
+
+
+def distinct_strings(option: str, texts: Any) -> tuple[str, ...]:
+    """Return the value of an option as a plan stores it. Raises SpecError."""
+    is_list = isinstance(texts, list | tuple) and all(isinstance(text, str) for text in texts)
+    if not is_list or len(set(texts)) < len(texts):
+        raise SpecError(f"{option}= must be a list of distinct strings, not {texts!r:.200}")
+    return tuple(texts)
 
 
 def with_stored_columns(

@@ -1,7 +1,9 @@
-"""The offsets of the lines of a block, found with NumPy."""
+"""Where the records of a block are, also after some have been dropped."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from jobrunner.data.formats.lazy_imports import np
@@ -20,3 +22,8 @@ def line_starts(data: bytes, *, quote: str = "", blank: bytes = b"") -> Integers
     suspects = np.flatnonzero(codes[starts[:-1]] <= ord(" ")).tolist() if data and blank else []
     blank_lines = [line for line in suspects if not data[starts[line] : starts[line + 1]].strip(blank)]
     return np.delete(starts[:-1], blank_lines)
+
+
+def index_among(dropped: Sequence[int], number: int) -> int:
+    """Return the index that a remaining record had before the records at these ascending indices were dropped."""
+    return number + bisect_right(range(len(dropped)), number, key=lambda count: dropped[count] - count)

@@ -49,24 +49,23 @@ def opening_bytes(urls: Iterable[str]) -> int:
     return sum(_LOCAL_OPEN_COST_BYTES if is_local(url) else _REMOTE_OPEN_COST_BYTES for url in urls)
 
 
-# The key of a schema's metadata that lists, as JSON, the columns that are text only because no value was seen.
-BLANK_COLUMNS = b"jobrunner:blank"
-
-# The key in a schema's metadata for the columns that a job must not read. Its value is JSON, with the reason by name.
-UNREADABLE_COLUMNS = b"jobrunner:unreadable"
-
-# The key of a schema's metadata for the notation of some CSV columns, as JSON. See `values/notations.py`.
-NOTATIONS = b"jobrunner:notations"
-
-# The key of a schema's metadata for an `AmbiguousText` by column, as JSON.
-AMBIGUOUS_COLUMNS = b"jobrunner:ambiguous"
-
-
 class AmbiguousText(msgspec.Struct, frozen=True):
     """A column that looks like numbers or dates, but is text. Or a column of numbers whose last row is their total."""
 
     message: str  # Names the file, the line, the value and the option that helps.
     has_total: bool = False
+    has_open_dates: bool = False  # On another day, the same source may prove a format, and have dates.
+
+
+class TextNotes(msgspec.Struct, omit_defaults=True):
+    """What a sample of CSV shows besides the types. It is JSON in a schema's metadata, under the key TEXT_NOTES."""
+
+    blank: list[str] = []  # The columns that are text only because no value was seen.
+    notations: dict[str, str] = {}  # See `values/notations.py`.
+    ambiguous: dict[str, AmbiguousText] = {}
+
+
+TEXT_NOTES = b"jobrunner:text"
 
 
 @lru_cache(maxsize=256)

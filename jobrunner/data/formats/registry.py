@@ -194,7 +194,8 @@ def _with_options(key: str, format: Any, text: str) -> Any:
     options: dict[str, Any] = {}
     for item in re.split(r",(?=\w+=)", text):
         name, equals, value = item.partition("=")
-        is_list = get_origin(types.get(name)) in (tuple, Sequence)
+        alternatives = (types.get(name), *get_args(types.get(name)))
+        is_list = any(get_origin(each) in (tuple, Sequence) for each in alternatives)
         is_repeated = name in options and not is_list
         if not equals or name not in types or is_repeated:
             fix = f"write NAME=VALUE once for any of {', '.join(types)}" if types else "this format has no options"

@@ -11,6 +11,7 @@ from jobrunner.connectors.delta.format import Delta
 from jobrunner.connectors.iceberg.format import Iceberg
 from jobrunner.data.columns.missing_text import with_missing_text
 from jobrunner.data.formats.binary.whole_files import File, Files
+from jobrunner.data.formats.csv.spellings import OTHER_COLUMNS
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.lazy_imports import arrow_types, object_reuse, pa, value_batches
 from jobrunner.data.formats.options import with_hints
@@ -115,9 +116,9 @@ def read_csv(
     types: "Mapping[str, str | pa.DataType] | None" = None,
     include_file_paths: str | None = None,
     infer_types: bool = True,
-    null_values: Sequence[str] = (),
-    date_format: str = "",
-    decimal: str = "",
+    null_values: Sequence[str] | Mapping[str, Sequence[str]] | None = None,
+    date_format: str | Mapping[str, str] = "",
+    decimal: str | Mapping[str, str] = "",
     quote: str = '"',
     escape: str = "",
     multiline: bool = False,
@@ -139,7 +140,8 @@ def read_csv(
         types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
         include_file_paths: The name of an additional column with the path of each row's file.
         infer_types: Infer numbers, booleans, dates and times from a sample. If False, columns without `types` are text.
-        null_values: The spellings of None besides an empty field, such as ["NA"].
+        null_values: The spellings of None besides an empty field. By default NA, N/A and NULL, in an inferred column
+            that is not text. Like the next two options, it may be a dict by column, where "" stands for all others.
         date_format: How dates are written, in the codes of `strptime`, such as "%d/%m/%Y". A time may follow a date.
         decimal: "," reads 1.250,5 and "." reads 1,250.5. By default, both options are inferred if only one fits.
         quote: The quote character. "" disables quoting.
@@ -147,7 +149,7 @@ def read_csv(
             text format of databases: \N is None, \n and \t are decoded, and an empty field is empty text.
         multiline: Read each file in one task. Needed if line breaks in fields are too rare for a sample to show, and
             for line breaks in quotes if the delimiter is a tab.
-        ragged: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
+        ragged: "fill" sets missing trailing fields to None, and drops extra fields that are blank.
         encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
@@ -164,6 +166,8 @@ def read_csv(
     """
     # With header=True, no title is skipped.
     header = True if skip_rows == 0 and header is None and not names else header
+    # `Csv` cannot tell an empty list from its default.
+    null_values = {OTHER_COLUMNS: ()} if null_values in ([], ()) else () if null_values is None else null_values
     format = Csv(
         columns=columns, delimiter=delimiter, names=names, header=header,
         skip_rows=0 if skip_rows is None else skip_rows, types=cast(dict[str, object], types or {}),

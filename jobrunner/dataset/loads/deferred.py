@@ -43,6 +43,7 @@ from jobrunner.dataset.loads.new_files import refuse_joins, refuse_limits, row_c
 from jobrunner.dataset.loads.partition_filters import with_partition_filters
 from jobrunner.dataset.lowering.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.plan import nodes
+from jobrunner.dataset.plan.ambiguous_text import check_typed_output
 from jobrunner.dataset.plan.filter_digests import filter_digests
 from jobrunner.dataset.plan.graph import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.plan.nodes import output_of, provenance_of, reads_of, whole_plan, with_reads
@@ -199,6 +200,8 @@ class DeferredPlan:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
         else:
             plan = resolve_for_destination(root, output, format, settings)
+            if not format.is_text:
+                check_typed_output(plan.ambiguous[plan.root])
 
         sink: Sink = "rows"
         if isinstance(format, Text | Lines) and not overrides(format, "open", "open_rows"):

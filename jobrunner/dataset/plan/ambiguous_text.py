@@ -51,6 +51,13 @@ def check_use_of(node: Node, inputs: list[AmbiguousColumns]) -> None:
             raise SpecError("it would take a total for a value")
 
 
+def check_typed_output(columns: AmbiguousColumns) -> None:
+    """Raise SpecError if an output would store a column as text today, and as dates on another day."""
+    for column in columns.values():
+        if column.has_open_dates:
+            raise SpecError(f"output: the type of a column would depend on the dates that it has. {column.message}")
+
+
 def explain(node: Node, inputs: list[AmbiguousColumns]) -> str:
     """Return the end of the message for a node's error: why a column that it reads is text, or ""."""
     read = (columns.get(name) for use, columns in zip(node.uses, inputs, strict=True) for name in sorted(use.columns))

@@ -69,6 +69,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     divided_windows: Mapping[Node, Sequence[WindowNode]] = {}  # With all the windows that each node computes.
     divided_counts: Set[Node] = frozenset()
     unparsed: Mapping[str, pa.DataType] = {}  # CSV columns that stay text until written, with their final types.
+    ambiguous: dict[Node, AmbiguousColumns] = {}  # The CSV columns that are text, but look like something else.
     _pruned: dict[tuple[Scan, tuple[str, ...], Hashable], PrunedSource] = {}
 
     def is_typed(self, *nodes: Node) -> bool:
@@ -242,7 +243,7 @@ def _add_schemas(
     listings: Mapping[ReadNode, BackgroundCall[Listing]],
     hints: Mapping[Node, list[Expression]],
 ) -> None:
-    ambiguous: dict[Node, AmbiguousColumns] = {}
+    ambiguous = plan.ambiguous
     has_csv = any(isinstance(node.source.format, CsvOptions) for node in reads_of(plan.root))
     texts = columns_read_as_text(plan.root) if has_csv else {}
     for node in topological(plan.root):

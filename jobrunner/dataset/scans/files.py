@@ -23,13 +23,10 @@ from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.options import hints_of, with_hints
 from jobrunner.data.formats.projection import NarrowedFiles
 from jobrunner.data.formats.read_context import (
-    AMBIGUOUS_COLUMNS,
-    BLANK_COLUMNS,
-    NOTATIONS,
-    UNREADABLE_COLUMNS,
-    AmbiguousText,
+    TEXT_NOTES,
     ReadContext,
     ScanWork,
+    TextNotes,
     opening_bytes,
     planning_of,
     with_planning,
@@ -44,7 +41,7 @@ from jobrunner.data.formats.textual.csv_options import BuiltInCsvSource
 from jobrunner.data.formats.used_paths import UsedPath
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.data.storage.listing import Listing, refuse_inputs
+from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
@@ -77,13 +74,11 @@ def open_files(
 
     # `expected` has the columns of the output table. A database table's types count as if the user had declared them.
     source = format.open_source()
-    if planning_of(context).expected.is_lenient and isinstance(source, BuiltInCsvSource):
-        pinned = {
-            field.name: field.type
-            for field in stored
-            if field.type == planning_of(context).expected.types.get(field.name)
-        }
-        format = source.with_settled_types(pinned)
+    expected = planning_of(context).expected
+    if isinstance(source, BuiltInCsvSource):
+        pinned = {field.name: field.type for field in stored if field.type == expected.types.get(field.name)}
+        unparsed = expected.unparsed.intersection(stored.names) if source.infers_types else ()
+        format = source.with_settled_types(pinned if expected.is_lenient else {}, unparsed)
     return _FileScan(urls, format, listing, context, stored)
 
 
@@ -169,15 +164,13 @@ class _FileScan(Scan):
         self.absent = [name for name in absent if name not in self._declared and name not in selected_names]
         fields |= {name: self._declared.get(name, pa.null()) for name in absent}
 
-        blank_names = json.loads((stored.metadata or {}).get(BLANK_COLUMNS, "[]"))
-        self.inferred = self._inferred_types({name: fields[name] for name in fields if name not in blank_names})
+        notes = msgspec.convert(json.loads((stored.metadata or {}).get(TEXT_NOTES, "{}")), TextNotes)
+        self.inferred = self._inferred_types({name: fields[name] for name in fields if name not in notes.blank})
         fields |= self.inferred
         self.schema = pa.schema({name: fields[name] for name in selected_names or fields})
         self.metadata = metadata_of(stored)
-        self._unreadable: dict[str, str] = json.loads((stored.metadata or {}).get(UNREADABLE_COLUMNS, "{}"))
-        ambiguous = json.loads((stored.metadata or {}).get(AMBIGUOUS_COLUMNS, "{}"))
-        self.ambiguous = msgspec.convert(ambiguous, dict[str, AmbiguousText])
-        self.notations = json.loads((stored.metadata or {}).get(NOTATIONS, "{}"))
+        self.ambiguous = notes.ambiguous
+        self.notations = notes.notations
         if self.notations:
             self._format = with_hints(format, notations=tuple(self.notations.items()))
 
@@ -231,8 +224,6 @@ class _FileScan(Scan):
             ) from None
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
-        refuse_inputs([self._unreadable[name] for name in columns if name in self._unreadable])
-
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         chosen = self.select_files(filters)

@@ -6,6 +6,8 @@
 
 dialect        how a file writes its rows; `escapes` parses the dialects that have an escape character
 quotes         what the quotes of a block show without parsing it
+spellings      the options for None, numbers and dates, by column
+sample         the input of inference; `odd_rows` finds its empty rows and totals
 text_columns   what a sampled column is if it has no plain type
 writer         rows and pairs as CSV, and back
 """

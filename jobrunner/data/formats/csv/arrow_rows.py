@@ -14,7 +14,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from jobrunner.data.formats.csv.dialect import Dialect
-from jobrunner.data.formats.csv.quotes import plain_size
+from jobrunner.data.formats.csv.quotes import has_plain_lines, plain_size
 from jobrunner.data.formats.csv.rows import (
     BadRow,
     Rows,
@@ -33,9 +33,11 @@ _SURROGATE = re.compile(rb"\xed[\xa0-\xbf]")
 def split_with_arrow(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
     """Split a block into columns of Arrow's strings. Raises RowError."""
     # Arrow cannot skip spaces, and only those at the start of unquoted fields are easy to remove.
-    has_spaces = dialect.is_padded or (dialect.skips_spaces and dialect.has_quotes(block))
+    has_spaces = dialect.skips_spaces and (
+        dialect.is_padded or dialect.has_quotes(block) or not has_plain_lines(block, dialect)
+    )
     # Arrow would drop a byte order mark, but only at the start of a file is it no text.
-    if not has_spaces and not block.startswith(codecs.BOM_UTF8):
+    if not has_spaces and not block.lstrip(b" ").startswith(codecs.BOM_UTF8):
         with suppress(pa.ArrowInvalid):
             if size := plain_size(block, dialect):
                 return _split_plain(block[:size], dialect, shape)
@@ -56,10 +58,11 @@ def _split_around(malformed: dict[int, BadRow], block: bytes, dialect: Dialect, 
 def _split_plain(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
     """Split complete and well-formed rows. Raises ArrowInvalid if it takes Python to do so."""
     names = shape.names
-    wanted = [name for name in dict.fromkeys(names) if name in shape.wanted]
-    data = block
+    wanted = [name for name in names if name in shape.wanted]
+    # Without a line end, Arrow takes an empty last field for quoted if the one before it is.
+    data = block if block.endswith((b"\n", b"\r")) else block + b"\n"
     if dialect.skips_spaces:
-        data = re.sub(b"(?<![^%b\r\n]) +" % re.escape(dialect.delimiter.encode()), b"", block)
+        data = re.sub(b"(?<![^%b\r\n]) +" % re.escape(dialect.delimiter.encode()), b"", data)
 
     # Null detection slows Arrow down, so enable it only if quoted and unquoted empty fields must be distinguished.
     detects_nulls = dialect.empty_is_null and dialect.has_quotes(block)

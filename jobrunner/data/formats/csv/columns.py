@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.data.formats.csv.layout import NULL_SPELLINGS
 from jobrunner.data.formats.csv.rows import Rows
+from jobrunner.data.formats.csv.spellings import NULL_SPELLINGS, Spelling
 from jobrunner.data.formats.dict_rows import dicts_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, notations, np, pa, pc, value_texts
 
@@ -26,8 +26,8 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     type_name: str
-    null_values: Sequence[str] = ()
-    notation: str = ""
+    spelling: Spelling
+    notation: str = ""  # As the submitter has chosen it.
     is_inferred: bool = False
     is_recorded: bool = False  # Earlier loads have settled the inferred type, so a row may be bad because of it.
     finds_all_misfits: bool = False  # Otherwise the first is enough, since it fails the job.
@@ -55,7 +55,7 @@ def to_dicts(rows: Rows, columns: Sequence[Column]) -> tuple[list[dict[str, Any]
             typed, own_misfits = _convert(arrow.text_column(fields), column)
             fields = arrow.python_values(typed)
             misfits = own_misfits | misfits
-        elif nulls := frozenset(column.null_values):
+        elif nulls := frozenset(column.spelling.stated("null_values") or ()):
             fields = [None if field in nulls else field for field in fields]
         values.append(fields)
 
@@ -82,20 +82,15 @@ def to_batch(rows: Rows, columns: Sequence[Column]) -> tuple[pa.RecordBatch, Mis
     return batch.filter(arrow.array_of(is_kept, pa.bool_())), misfits
 
 
-def with_nulls(texts: pa.Array, null_values: Sequence[str]) -> pa.Array:
-    if not null_values:
-        return texts
-    is_null = pc.is_in(texts, arrow.text_column(null_values))
-    return pc.if_else(is_null, pa.nulls(len(texts), pa.string()), texts) if is_null.true_count else texts
-
-
 def _convert(texts: pa.Array, column: Column) -> tuple[pa.Array, Misfits]:
     """Give a column its type. Raises MisfitError."""
     kind = value_texts.named_type(column.type_name)
-    texts = with_nulls(texts, column.null_values)
+    texts = column.spelling.with_nulls(texts)
     if arrow_types.contains_type(kind, _is_binary):
         _refuse_ambiguous_bytes(texts, column)
-    plain = notations.in_plain_notation(texts, column.notation) if column.notation else texts
+    plain = column.spelling.with_default_nulls(texts) if column.is_inferred and not is_text(kind) else texts
+    if notation := column.notation or ("" if column.is_inferred else column.spelling.notation_of(kind)):
+        plain = notations.in_plain_notation(plain, notation)
 
     may_skip = not column.is_inferred or column.is_recorded
     if may_skip and column.finds_all_misfits:
@@ -114,34 +109,35 @@ def _convert(texts: pa.Array, column: Column) -> tuple[pa.Array, Misfits]:
         if are_numbers.any() or not may_skip:
             raise _inference_error(texts, int(rows[are_numbers.argmax()]), column, kind)
     values = arrow.python_values(texts.take(arrow.number_column(rows)))
-    reasons = {text: _describe_misfit(text, column, kind) for text in set(values)}
+    reasons = {text: _describe_misfit(text, texts, column, kind) for text in set(values)}
     return typed, {row: reasons[text] for row, text in zip(rows.tolist(), values, strict=True)}
 
 
-def _describe_misfit(text: str, column: Column, kind: pa.DataType) -> str:
+def _describe_misfit(text: str, texts: pa.Array, column: Column, kind: pa.DataType) -> str:
     reason = f"column {column.name}: {text!r:.100} is not a valid {shown_type(kind)}"
     if column.is_inferred:
         reason += f", the type that earlier loads inferred; to accept it, pass types={{{column.name!r}: 'string'}}"
-    if advice := _option_advice(text, column, kind):
+    if advice := _option_advice(text, texts, column, kind):
         reason += f"; {advice}"
     return reason
 
 
 def _inference_error(texts: pa.Array, row: int, column: Column, kind: pa.DataType) -> MisfitError:
     (text,) = arrow.python_values(texts[row : row + 1])
-    is_float = kind == pa.int64() and value_texts.infer_type(texts[: row + 1]) == pa.float64()
+    is_float = kind == pa.int64() and value_texts.infer_type(arrow.text_column(["0", text])) == pa.float64()
     advice = f"declare its type, as in types={{{column.name!r}: {'float64' if is_float else STRING!r}}}"
-    if option_advice := _option_advice(text, column, kind):
+    if option_advice := _option_advice(text, texts, column, kind):
         advice = f"{option_advice}, or {advice}"
     problem = f"{text!r:.100} does not fit {shown_type(kind)}, the type that was inferred from a sample"
     return MisfitError(column, row, f"column {column.name!r}: {problem}; {advice}")
 
 
-def _option_advice(text: str, column: Column, kind: pa.DataType) -> str:
+def _option_advice(text: str, texts: pa.Array, column: Column, kind: pa.DataType) -> str:
     """Return the option with which a value would fit, or ""."""
     if text in NULL_SPELLINGS and not (column.finds_all_misfits and (column.is_recorded or not column.is_inferred)):
-        return f"pass null_values={[*column.null_values, text]} to read it as None"
-    return notations.notation_advice(text, kind)
+        return f"pass {column.spelling.null_option([text], texts)} to read it as None"
+    options = column.spelling.notation_options(notations.fitting_notations(text, kind))
+    return options and f"pass {options}"
 
 
 def _refuse_ambiguous_bytes(texts: pa.Array, column: Column) -> None:
@@ -152,6 +148,11 @@ def _refuse_ambiguous_bytes(texts: pa.Array, column: Column) -> None:
     if len(rows):
         reason = "CSV has no standard for bytes that are escaped or not UTF-8; read them as text, or use Parquet"
         raise MisfitError(column, rows[0].as_py(), f"column {column.name}: {reason}")
+
+
+def is_text(data_type: pa.DataType) -> bool:
+    """Return whether any field is a value of this type, so that none stands for None by default."""
+    return arrow_types.family(data_type) in (arrow_types.Family.TEXT, arrow_types.Family.BYTES)
 
 
 def _is_binary(data_type: pa.DataType) -> bool:

@@ -8,24 +8,22 @@ from __future__ import annotations
 
 import csv
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import count, islice
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.csv.dialect import Dialect
+from jobrunner.data.formats.csv.spellings import NULL_SPELLINGS
+from jobrunner.support.spec.column_types import COLUMNS_MAX
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.textual.csv_options import CsvOptions
 
 DELIMITERS = ",;\t|"
-COLUMNS_MAX = 100_000
-
-# Common markers of a missing value. Error messages suggest adding them to `null_values`; they are not null by default.
-NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?")
 
 EXAMINED_ROWS = 64
 
@@ -49,6 +47,20 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     first_row: Sequence[str] = ()
     inferred: Sequence[str] = ()  # What no option has stated, for the log.
     doubt: str = ""  # Another layout that is possible, for a warning. It starts with the line.
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the columns. A missing one follows from its position, and a repeated one is numbered."""
+        cells = [cell if self.header_lines and cell.strip() else "" for cell in self.first_row]
+        taken = set(cells)
+        numbers = defaultdict[str, Iterator[int]](lambda: count(2))
+        names: dict[str, None] = {}
+        for position, cell in enumerate(cells):
+            name = first_choice = cell or f"f{position}"
+            while name in names or (name != cell and name in taken):
+                name = f"{first_choice}_{next(numbers[first_choice])}"
+            names[name] = None
+        return list(names)
 
 
 class _Row(msgspec.Struct, frozen=True):
@@ -134,7 +146,7 @@ def _is_quoted(cell: str, line: str, options: CsvOptions) -> bool:
 
 
 def _best_table(lines: Sequence[str], start: int, options: CsvOptions, delimiters: str) -> _Table:
-    """Return the most regular table, and of several the earliest and widest. The first delimiter is the default."""
+    """Return the most regular table, and of those the earliest. The first delimiter is the default, and wins ties."""
     if header := _evident_header(lines, start, options, delimiters):
         return _Table(delimiters[0], [header])
     default = _table(lines, start, options, delimiters[0])
@@ -151,10 +163,12 @@ def _best_table(lines: Sequence[str], start: int, options: CsvOptions, delimiter
 
     ranks = [(table.regularity, -table.rows[0].line) for table in tables]
     rivals = [table for table, rank in zip(tables, ranks, strict=True) if rank == max(ranks)]
-    # Semicolons are the usual reason for commas in every row.
-    best = max(rivals, key=lambda table: (len(table.rows[0].cells), table.delimiter == ";"))
     if len(rivals) == 1:
-        return best
+        return rivals[0]
+    # The wrong delimiter cuts numbers such as 2,5 apart, or leaves them within text.
+    best = max(
+        rivals, key=lambda table: sum(len(cell) for row in table.rows for cell in row.cells if VALUE.fullmatch(cell))
+    )
     problem = f"both {' and '.join(repr(table.delimiter) for table in rivals)} could separate the fields"
     return replace(best, doubt=f"line {best.rows[0].line + 1}: {problem}; it is read with delimiter={best.delimiter!r}")
 
@@ -209,24 +223,30 @@ def _table(lines: Sequence[str], start: int, options: CsvOptions, delimiter: str
     if table.regularity <= 0.5 or not all(_may_be_title(row, header, is_set_apart=is_set_apart) for row in above):
         return whole
 
+    skip = f"pass skip_rows={header.line}, delimiter={delimiter!r}"
+    has_only_names = not any(map(VALUE.fullmatch, header.cells))
+    if has_only_names and any(name and name not in NULL_SPELLINGS for name, _ in _value_columns(table.rows)):
+        return table
+    # A header may start with # too, and leave columns unnamed.
+    rivals = [row for row in above if len(row.cells) == len(header.cells)]
+    if any(row.filled >= header.filled for row in rivals):
+        return whole
+    rivals = [
+        row for row in rivals if row.filled > 1 and not _is_label(row) and not any(map(VALUE.fullmatch, row.cells))
+    ]
+
     # A single column of lists such as `red;blue` must not lose its header, even if its first value is missing.
     could_be_one_column = delimiter != "," and bool(above) and all(len(row.cells) == 1 for row in rows[:number])
-    is_marked = is_set_apart and not could_be_one_column and (len(table.rows) > 1 or len(above) < 4)
-    # A header may start with # too.
-    could_be_header = any(len(row.cells) == len(header.cells) and row.filled >= header.filled for row in above)
-    has_only_names = not any(map(VALUE.fullmatch, header.cells))
-    if (is_marked or all(map(_is_comment, above))) and not could_be_header and not VALUE.fullmatch(header.cells[0]):
-        return table
-    if not has_only_names:
+    has_no_rows = len(table.rows) == 1
+    is_marked = is_set_apart and (has_no_rows or not could_be_one_column) and (not has_no_rows or len(above) < 4)
+    is_title = (is_marked or all(map(_is_comment, above))) and not VALUE.fullmatch(header.cells[0])
+    if is_title and not any(2 * row.filled >= header.filled for row in rivals):
+        is_certain = not rivals and (not could_be_one_column or all(map(_is_comment, above)))
+        doubt = f"line {rows[0].line + 1} is skipped as a title; {skip} to confirm that, or else header=True"
+        return table if is_certain else replace(table, doubt=doubt)
+    if not has_only_names and not (rivals and all(map(_YEAR.fullmatch, filter(VALUE.fullmatch, header.cells)))):
         return whole
-    if any(name and name not in NULL_SPELLINGS for name, _ in _value_columns(table.rows)):
-        return table
-    if could_be_header:
-        return whole
-
-    options_to_pass = f"skip_rows={header.line}, delimiter={delimiter!r}"
-    doubt = f"line {header.line + 1} may be the header; if so, pass {options_to_pass}, and otherwise header=True"
-    return _Table(delimiter, rows, doubt)
+    return replace(whole, doubt=f"line {header.line + 1} may be the header; if so, {skip}, and otherwise header=True")
 
 
 def _first_full_row(rows: Sequence[_Row]) -> int:
@@ -242,9 +262,11 @@ def _first_full_row(rows: Sequence[_Row]) -> int:
 
 def _is_comment(row: _Row) -> bool:
     """Return True for a row such as `# Exported today`, or `Account:,123`."""
-    first = row.cells[0]
-    is_label = first.endswith(":") and not row.cells[-1].endswith(":")
-    return is_label or (first.startswith("#") and first != "#")
+    return _is_label(row) or (row.cells[0].startswith("#") and row.cells[0] != "#")
+
+
+def _is_label(row: _Row) -> bool:
+    return row.cells[0].endswith(":") and not row.cells[-1].endswith(":")
 
 
 def _may_be_title(row: _Row, header: _Row, *, is_set_apart: bool) -> bool:
@@ -295,11 +317,12 @@ def _doubt_about_header(table: _Table, lines: Sequence[str], options: CsvOptions
 
 
 def _is_series(cells: list[str], values: list[str], *, below: list[str]) -> bool:
-    """Return whether the numbers that end a header are years above other values, or count the columns."""
-    if cells[-len(values) :] != values:
-        return False
+    """Return whether the numbers of a header are years above other values, or count its last columns."""
+    is_at_end = list(filter(None, cells))[-len(values) :] == values
     if all(map(_YEAR.fullmatch, values)):
-        return len(set(values)) == len(values) and not all(map(_YEAR.fullmatch, below))
+        # One whole number amid words, above another, is as likely a row.
+        is_like_row = len(values) == 1 and not is_at_end and all(map(str.isdigit, below))
+        return len(set(values)) == len(values) and not all(map(_YEAR.fullmatch, below)) and not is_like_row
     # pandas numbers its columns from 0, and leaves the name of its index empty.
     is_counted = any(values == [str(first + step) for step in range(len(values))] for first in (0, 1))
-    return is_counted and (len(values) > 2 or (values[0] == "0" and not any(cells[: -len(values)])))
+    return is_at_end and is_counted and (len(values) > 2 or (values[0] == "0" and not any(cells[: -len(values)])))

@@ -10,7 +10,6 @@ could turn the rest of a field into rows, and `RowError` is raised.
 from __future__ import annotations
 
 import csv
-from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -22,7 +21,7 @@ import msgspec
 from jobrunner.data.formats.csv.dialect import Dialect
 from jobrunner.data.formats.csv.quotes import has_open_line, has_plain_lines, plain_size, stray_quotes
 from jobrunner.data.formats.lazy_imports import np
-from jobrunner.data.formats.line_starts import line_starts
+from jobrunner.data.formats.line_starts import index_among, line_starts
 from jobrunner.support.error_text import counted
 
 QUOTE_ADVICE = 'pass quote="" if quotes are ordinary characters, or multiline=True if fields contain line breaks'
@@ -64,7 +63,11 @@ class Rows(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @cached_property
     def starts(self) -> Sequence[int]:
         """The offset of each row, and then the end of the last."""
-        if has_plain_lines(self.data, self.dialect) and malformed_lines(self.data, self.dialect) is not None:
+        if (
+            self.data
+            and has_plain_lines(self.data, self.dialect)
+            and malformed_lines(self.data, self.dialect) is not None
+        ):
             return plain_starts(self.data, self.dialect, self.width)
         return [*(start for start, _ in _scan(self.data, self.dialect, self.width)), len(self.data)]
 
@@ -74,11 +77,6 @@ class Rows(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def index_of(self, good_row: int) -> int:
         return index_among(self._bad_indices, good_row)
-
-
-def index_among(dropped: Sequence[int], number: int) -> int:
-    """Return the index that a remaining row had before the rows at these ascending indices were dropped."""
-    return number + bisect_right(range(len(dropped)), number, key=lambda count: dropped[count] - count)
 
 
 def split(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
@@ -169,7 +167,7 @@ def _fit(rows: list[Any], dialect: Dialect, width: int) -> tuple[list[Fields], d
 
 
 def _has_extra_value(row: Sequence[str | None], width: int) -> bool:
-    return any(row[width:])
+    return any(field and field.strip() for field in row[width:])
 
 
 def ragged_row(row: Sequence[str | None], width: int) -> BadRow:
@@ -235,16 +233,13 @@ def _malformed_row(error: csv.Error, data: bytes, dialect: Dialect) -> BadRow:
 
 
 def stays_open(block: bytes, dialect: Dialect) -> bool:
-    """Return whether a field that is open before a block is still open after it. Raises csv.Error."""
+    """Return whether a field that is open before a block is still open after it. Raises RowError."""
     if dialect.quote and not dialect.has_quotes(block):
         return True
-    lines = _WatchedLines(dialect.lines(dialect.quote.encode() + block))
-    try:
-        next(dialect.reader(lines))
-    except csv.Error:
-        if not lines.has_run_out:
-            raise
-    return lines.has_run_out
+    _, row = next(_scan(dialect.quote.encode() + block, dialect, width=1))
+    if isinstance(row, BadRow):
+        raise RowError(0, row.reason)
+    return row is None
 
 
 # --- blocks with few bad rows ----------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from jobrunner.data.formats.csv.rows import Rows
 from jobrunner.data.formats.lazy_imports import arrow, pa
 
 
-class SampledBlock(msgspec.Struct, frozen=True, kw_only=True):
+class SampledBlock(msgspec.Struct, frozen=True):
     url: str  # As messages show it.
     names: Sequence[str]  # All columns of the file.
     rows: Rows

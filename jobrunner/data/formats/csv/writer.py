@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import csv
-import re
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time
 from typing import Any, BinaryIO
 
+from jobrunner.data.formats.csv.dialect import Dialect
 from jobrunner.data.formats.csv.layout import DELIMITERS, VALUE
 from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pc, value_types
 from jobrunner.data.formats.outputs import (
@@ -167,34 +166,11 @@ class CsvRowWriter(RowWriter):
         return pc.if_else(needs_quotes, quoted, column)
 
 
-def parse_written_rows(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
-    """Parse the rows that CsvRowWriter wrote. The `csv` module cannot distinguish a quoted empty field from None."""
-    field = re.compile(f'"((?:[^"]++|"")*+)"|([^{re.escape(delimiter)}]*)')
-    row_lines: list[str] = []
-    quotes = 0
-    for data in split_lines(blocks):
-        row_lines.append(data.decode("utf-8", "surrogateescape"))
-        quotes += row_lines[-1].count('"')
-        if quotes % 2:
-            # A quoted field continues in the next line.
-            continue
-
-        line = "\n".join(row_lines)
-        row_lines = []
-        if '"' not in line:
-            yield [text or None for text in line.split(delimiter)]
-            continue
-
-        fields: list[str | None] = []
-        position = 0
-        while position <= len(line) and (match := field.match(line, position)):
-            quoted, plain = match.groups()
-            if quoted is None:
-                fields.append(plain or None)
-            else:
-                fields.append(quoted.replace('""', '"'))
-            position = match.end() + 1
-        yield fields
+def parse_written_rows(blocks: Iterable[bytes], dialect: Dialect) -> Iterator[Sequence[Any]]:
+    """Parse the rows that one of the writers wrote. An empty line is a single None."""
+    lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
+    rows: Iterator[list[Any]] = dialect.reader(lines)
+    return (row or [None] for row in rows)
 
 
 class _RowCollector(list[str]):
@@ -217,13 +193,11 @@ def csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType], delimiter: s
     """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
     parse_key, width = _field_reader(types[0])
     parse_value, _ = _field_reader(types[1])
-    lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
-    csv.field_size_limit(sys.maxsize)
-    for row in csv.reader(lines, delimiter=delimiter, strict=True):
+    for row in parse_written_rows(blocks, Dialect(delimiter=delimiter)):
         yield parse_key(row[:width]), parse_value(row[width:])
 
 
-def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
+def _field_reader(kind: ColumnType) -> tuple[Callable[[Sequence[str]], Any], int]:
     """Return a function that rebuilds a key or value from its fields, and the number of fields it takes."""
     if isinstance(kind, list) and kind[0] in ("tuple of", "list of"):
         parsers = list(map(value_types.text_restorer, kind[1:]))

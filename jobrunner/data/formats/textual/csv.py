@@ -12,6 +12,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from jobrunner.data.formats.csv.dialect import Dialect
 from jobrunner.data.formats.csv.writer import CsvRowWriter, CsvTextEncoder, CsvWriter, csv_pairs, parse_written_rows
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
 from jobrunner.data.formats.lazy_imports import pa, pa_csv, value_types
@@ -58,11 +59,12 @@ class Csv(CsvOptions, frozen=True):
             for line breaks in quotes if the delimiter is a tab.
         encoding: The text encoding. By default, the setting `input.encoding`.
         header: Whether the first row is a header. By default it is, unless `names` is given or pairs are written.
-        ragged: "fill" sets missing trailing fields to None and drops empty extra fields. "fail" rejects such rows.
+        ragged: "fill" sets missing trailing fields to None and drops blank extra fields. "fail" rejects such rows.
         partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
         names: The column names for files without a header. By default, f0, f1 and so on.
         null_values: Spellings of None, such as ["NA"]. An empty field is None too, but in a text column only if the
-            field has no quotes and types are inferred.
+            field has no quotes and types are inferred. By default, so are NA, N/A and NULL in an inferred column that
+            is not text. Like `date_format` and `decimal`, it may be a dict by column, where "" stands for all others.
         infer_types: Unless false, a dataset infers undeclared types from a sample. A `Job` reads such columns as text.
         skip_rows: The lines to skip before the header of each file. With 0, a title is skipped unless `header` is set.
         date_format: How dates are written, in the codes of `strptime`, such as "%d/%m/%Y". A time may follow a date.
@@ -129,7 +131,8 @@ class CsvSink(PartSink):
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.format.partition_by}
         parsers = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
-        for fields in islice(parse_written_rows(part.blocks(), self.delimiter), self.format.header is not False, None):
+        rows = parse_written_rows(part.blocks(), Dialect(delimiter=self.delimiter, empty_is_null=True))
+        for fields in islice(rows, self.format.header is not False, None):
             columns = zip(types, parsers, fields, strict=True)
             yield {name: None if text is None else parse(text) for name, parse, text in columns}
 

@@ -7,20 +7,19 @@ cross a boundary. Such rows belong to the range in which their last line starts.
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import accumulate
 
 import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.csv.dialect import Dialect
-from jobrunner.data.formats.csv.layout import COLUMNS_MAX
 from jobrunner.data.formats.csv.quotes import has_open_line, plain_size
 from jobrunner.data.formats.csv.rows import QUOTE_ADVICE, BadRow, RowError, Rows, Shape, stays_open, with_placeholders
 from jobrunner.data.formats.textual.blocks import Block, Side, TextRange
 from jobrunner.data.storage.listing import is_job_output
+from jobrunner.support.spec.column_types import COLUMNS_MAX
 
 MULTILINE_ADVICE = "if fields contain line breaks, pass multiline=True to read the file without splitting it"
 
@@ -77,31 +76,36 @@ def row_blocks(
         text = source.as_utf8(data)
         if is_after_malformed and has_open_line(text, dialect):
             raise RowError(offset, "unbalanced quotes, after a row that was skipped for malformed quoting")
-        rows = None
-        if block.side is Side.INSIDE or not (size := plain_size(text, dialect)):
-            try:
-                rows = _split_at(offset, data, text, dialect, shape, split)
-            except RowError:
-                # Our own files are well-formed. Finding out takes requests, so it waits until it matters.
-                if dialect.allows_line_breaks or is_after_malformed or not is_job_output(source.url):
-                    raise
-                dialect = replace(dialect, allows_line_breaks=True)
-                rows = _split_at(offset, data, text, dialect, shape, split)
-            size = len(rows.data)
-        (size,) = _moved([size], dialect, source=text, target=data) if size < len(text) else [len(data)]
-
-        if rows is not None and any(row.is_malformed for row in rows.bad.values()):
+        splitter = split if block.side is Side.INSIDE else partial(_skip, split)
+        try:
+            rows = _split_at(offset, data, text, dialect, shape, splitter)
+        except RowError:
+            # Our own files are well-formed. Finding out takes requests, so it waits until it matters.
+            if dialect.allows_line_breaks or is_after_malformed or not is_job_output(source.url):
+                raise
+            dialect = replace(dialect, allows_line_breaks=True)
+            rows = _split_at(offset, data, text, dialect, shape, splitter)
+        if any(row.is_malformed for row in rows.bad.values()):
             # A quote that is open later may be the missing end of the malformed row.
             is_after_malformed = True
             dialect = replace(dialect, allows_line_breaks=False)
-        if rows is not None and block.side is Side.INSIDE and size:
+
+        (size,) = _moved([len(rows.data)], dialect, source=text, target=data) if rows.data != text else [len(data)]
+        if block.side is Side.INSIDE and size:
             complete = RowBlock(offset, data[:size], rows)
             yield complete if text is data else _with_undecodable(source, complete, shape, split)
         pending = [data[size:]] if size < len(data) else []
         offset += size
 
     if pending:
-        raise unclosed_error(offset, "in the file" if source.end >= source.size else "in its split", dialect)
+        raise _unclosed_error(offset, "in the file" if source.end >= source.size else "in its split", dialect)
+
+
+def _skip(split: Splitter, text: bytes, dialect: Dialect, shape: Shape) -> Rows:
+    """Find only where the rows of an earlier range end, which rarely takes parsing."""
+    if size := plain_size(text, dialect):
+        return Rows(data=text[:size], dialect=dialect, width=len(shape.names), columns={}, count=0, bad={})
+    return split(text, dialect, Shape(shape.names))
 
 
 def _split_at(offset: int, data: bytes, text: bytes, dialect: Dialect, shape: Shape, split: Splitter) -> Rows:
@@ -119,15 +123,15 @@ def _split_at(offset: int, data: bytes, text: bytes, dialect: Dialect, shape: Sh
 def _stays_open(source: TextRange, block: Block, dialect: Dialect, *, row_offset: int) -> bool:
     try:
         is_open = stays_open(source.as_utf8(block.data), dialect)
-    except csv.Error as error:
-        raise unclosed_error(row_offset, f"properly ({error})", dialect) from None
+    except RowError as error:
+        raise _unclosed_error(row_offset, f"properly ({error.reason.partition(';')[0]})", dialect) from None
     bytes_max = source.context.line_bytes_max
     if is_open and block.offset + len(block.data) - row_offset > bytes_max:
-        raise unclosed_error(row_offset, f"within input.line_bytes_max = {bytes_max} bytes", dialect)
+        raise _unclosed_error(row_offset, f"within input.line_bytes_max = {bytes_max} bytes", dialect)
     return is_open
 
 
-def unclosed_error(offset: int, where: str, dialect: Dialect) -> RowError:
+def _unclosed_error(offset: int, where: str, dialect: Dialect) -> RowError:
     if not dialect.quote:
         return RowError(offset, f"unterminated row: it does not end {where}; {MULTILINE_ADVICE}")
     return RowError(offset, f"unterminated quoted field: its quote is not closed {where}; close it, or {QUOTE_ADVICE}")
@@ -142,5 +146,8 @@ def _with_undecodable(source: TextRange, block: RowBlock, shape: Shape, split: S
         return block
     rows = block.rows
     bad = {index: BadRow(reason) for index, reason in source.undecodable_records(block.data, block.starts).items()}
+    if source.context.skip_record is None:
+        # Advice to skip such rows would lose all that have an accent, although only the encoding is wrong.
+        raise RowError(block.offset_of(min(bad)), bad[min(bad)].reason)
     others = split(with_placeholders(rows.data, rows.starts, bad, rows.dialect, rows.width), rows.dialect, shape)
     return replace(block, rows=replace(others, data=rows.data, bad={**others.bad, **bad}))

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import BinaryIO
 
 import msgspec
@@ -15,11 +14,10 @@ from jobrunner.data.formats.csv.layout import Layout, LayoutError, find_layout
 from jobrunner.data.formats.csv.rows import RowError, Shape, split
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
-from jobrunner.data.formats.textual.blocks import Block, TextRange
-from jobrunner.data.formats.textual.csv_blocks import unclosed_error
+from jobrunner.data.formats.textual.blocks import Block, Side, TextRange
+from jobrunner.data.formats.textual.csv_blocks import row_blocks
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.storage.filesystem import open_input, read_exactly
-from jobrunner.data.storage.listing import is_job_output
 from jobrunner.data.storage.read_ahead import remote_file_of
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
@@ -57,7 +55,9 @@ def read_head(options: CsvOptions, file: InputFile, context: ReadContext, stream
     csv_source = options.open_source()
     remote = remote_file_of(stream) if stream else None
     with remote.reopen() if remote else open_input(file) as own_stream:
-        source = TextRange(own_stream, ByteRange(file, 0, UNBOUNDED_SIZE, context), options, block_bytes=HEAD_BYTES)
+        # Every task of a file reads its header, so none counts it.
+        whole_file = ByteRange(file, 0, UNBOUNDED_SIZE, replace(context, counters={}))
+        source = TextRange(own_stream, whole_file, options, block_bytes=HEAD_BYTES)
         data = _first_lines(source, options)
 
     dialect = replace(csv_source.dialect, delimiter=csv_source.delimiter_of(file))
@@ -70,10 +70,8 @@ def read_head(options: CsvOptions, file: InputFile, context: ReadContext, stream
     above_rows = dialect.lines(data)[: layout.skipped_lines + layout.header_lines]
     rows_offset = source.text.start_offset + sum(map(len, above_rows))
     if header := b"".join(above_rows[layout.skipped_lines :]):
-        _check_header(source, header, rows_offset - len(header), row_dialect(layout, options))
-    cells = enumerate(layout.first_row)
-    names = [cell if layout.header_lines and cell.strip() else f"f{number}" for number, cell in cells]
-    return Head(layout, options.names or names, rows_offset)
+        _check_header(source, Block(rows_offset - len(header), header, Side.INSIDE), layout, options)
+    return Head(layout, options.names or layout.names, rows_offset)
 
 
 def row_dialect(layout: Layout, options: CsvOptions, *, infers_types: bool = False) -> Dialect:
@@ -89,22 +87,14 @@ def row_dialect(layout: Layout, options: CsvOptions, *, infers_types: bool = Fal
     )
 
 
-def _check_header(source: TextRange, header: bytes, offset: int, dialect: Dialect) -> None:
+def _check_header(source: TextRange, header: Block, layout: Layout, options: CsvOptions) -> None:
     """Raise BadInput if the header is no proper row. It cannot be skipped like one."""
-    if source.context.errors == "strict" and not source.is_decodable(header):
-        raise source.fatal_error_at(offset, source.undecodable_records(header, [0, len(header)])[0])
-    if not dialect.has_quotes(header) and not dialect.has_escapes(header):
-        return
-    if len(dialect.lines(header)) > 1 and not dialect.allows_line_breaks:
-        dialect = replace(dialect, allows_line_breaks=is_job_output(source.url))
     try:
-        rows = split(source.as_utf8(header), dialect, Shape(["any"]))
+        blocks = list(row_blocks(source, [header], row_dialect(layout, options), Shape(layout.first_row), split))
     except RowError as error:
-        raise source.fatal_error_at(offset, error.reason) from None
-    if not rows.data:
-        raise source.fatal_error_at(offset, unclosed_error(offset, "in the file", dialect).reason)
-    if rows.bad and rows.bad[0].is_malformed:
-        raise source.fatal_error_at(offset, rows.bad[0].reason)
+        raise source.fatal_error_at(error.offset, error.reason) from None
+    for row in chain.from_iterable(block.rows.bad.values() for block in blocks):
+        raise source.fatal_error_at(header.offset, row.reason)
 
 
 def _first_lines(source: TextRange, options: CsvOptions) -> bytes:
@@ -132,12 +122,3 @@ def _first_lines(source: TextRange, options: CsvOptions) -> bytes:
             reason = f"a header has at most {_HEADER_BYTES_MAX >> 20} MiB; if the file has none, pass names="
             raise source.fatal_error_at(offset, reason)
     return data
-
-
-def repeated_names(names: Sequence[str]) -> list[str]:
-    return [name for name, count in Counter(names).items() if count > 1]
-
-
-def describe_repeated(url: str, name: str) -> str:
-    fix = "omit them with columns=, or name all columns with names= and header=True"
-    return f"{shown_url(url)}: the header has several columns named {name!r}; {fix}"

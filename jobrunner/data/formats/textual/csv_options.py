@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from functools import partial
 from typing import Any, Literal, Self
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
-from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
+from jobrunner.data.formats.column_options import (
+    ColumnOptions,
+    ColumnOptionSource,
+    distinct_strings,
+    with_stored_columns,
+)
+from jobrunner.data.formats.csv.columns import is_text
 from jobrunner.data.formats.csv.dialect import Dialect
+from jobrunner.data.formats.csv.spellings import DEFAULT_NULLS, OTHER_COLUMNS
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, overrides
-from jobrunner.data.formats.lazy_imports import notations, pa, value_texts
+from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
@@ -27,6 +34,8 @@ from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
+_SPELLING_OPTIONS = ("null_values", "decimal", "date_format")
+
 _TSV = re.compile(r"\.tsv(\.(gz|bgz|bz2|xz|zst|lz4|snappy|deflate|zip))?$", re.IGNORECASE)
 
 
@@ -37,13 +46,24 @@ def _has_whole_date(format: str) -> bool:
     return False
 
 
+def _checked(keyword: str, value: Any) -> object:
+    """Return a column's value of one of the _SPELLING_OPTIONS, as a plan stores it. Raises SpecError."""
+    if keyword == "null_values":
+        return distinct_strings(keyword, value)
+    if keyword == "decimal":
+        check_choice("decimal", value or ".", (".", ","))
+    elif value and not (isinstance(value, str) and _has_whole_date(value)):
+        raise SpecError(f"date_format= needs a day, a month and a year, as in '%d/%m/%Y', not {value!r}")
+    return value
+
+
 class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
     names: Sequence[str] = ()
-    null_values: Sequence[str] = ()
+    null_values: Sequence[str] | Mapping[str, Sequence[str]] = ()
     infer_types: bool | None = None
     skip_rows: int = 0
-    date_format: str = ""
-    decimal: str = ""
+    date_format: str | Mapping[str, str] = ""
+    decimal: str | Mapping[str, str] = ""
 
 
 class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
@@ -67,7 +87,7 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         special = [character for character in (self.delimiter or ",", self.quote, self.escape) if character]
         if len(set(special)) < len(special):
             raise SpecError(f"delimiter=, quote= and escape= must be different characters, not {special}")
-        self._check_column_options("names", "null_values")
+        self._check_column_options("names")
         if type(self.skip_rows) is not int or self.skip_rows < 0:
             raise SpecError(f"skip_rows= must be a number of lines, not {self.skip_rows!r:.200}")
 
@@ -76,9 +96,12 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
             if not isinstance(getattr(self, option), bool | None):
                 raise SpecError(f"{option}= must be True or False, not {getattr(self, option)!r:.200}")
         check_choice("ragged", self.ragged, ("fail", "fill"))
-        check_choice("decimal", self.decimal or ".", (".", ","))
-        if self.date_format and not (isinstance(self.date_format, str) and _has_whole_date(self.date_format)):
-            raise SpecError(f"date_format= needs a day, a month and a year, as in '%d/%m/%Y', not {self.date_format!r}")
+        for keyword in _SPELLING_OPTIONS:
+            option = getattr(self, keyword)
+            if isinstance(option, Mapping):
+                force_setattr(self, keyword, {name: _checked(keyword, value) for name, value in option.items()})
+            else:
+                force_setattr(self, keyword, _checked(keyword, option))
 
     def with_columns(self, schema: pa.Schema) -> Self:
         typed_columns = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
@@ -102,21 +125,21 @@ class CsvSource(ColumnOptionSource, LineSource):
         """The dialect as far as the options state it."""
         return Dialect(delimiter=self.format.delimiter or ",", quote=self.format.quote, escape=self.format.escape)
 
-    @property
-    def null_values(self) -> Sequence[str]:
+    def spellings(self) -> dict[str, dict[str, Any]]:
+        """Return the options of `Spelling`, each as a dict by column."""
+        stated = {keyword: getattr(self.format, keyword) or {} for keyword in _SPELLING_OPTIONS}
+        options = {
+            keyword: each if isinstance(each, dict) else {OTHER_COLUMNS: each} for keyword, each in stated.items()
+        }
         # The parser of a database's text recognizes \N itself. Once decoded, the text \\N would look the same.
-        parsed_null = f"{self.format.escape}N" if self.dialect.is_database_text else None
-        return [text for text in self.format.null_values if text != parsed_null]
+        parsed = f"{self.format.escape}N" if self.dialect.is_database_text else None
+        nulls = {name: [text for text in texts if text != parsed] for name, texts in options["null_values"].items()}
+        return options | {"null_values": nulls}
 
     def delimiter_of(self, file: InputFile) -> str:
         if not self.format.delimiter and _TSV.search(file.link or file.url):
             return "\t"
         return self.format.delimiter or ","
-
-    def notation_of(self, data_type: pa.DataType) -> str:
-        """Return the option `decimal` or `date_format`, if it applies to values of this type."""
-        stated = filter(None, (self.format.date_format, self.format.decimal))
-        return next((notation for notation in stated if notations.suits(notation, data_type)), "")
 
     @property
     def may_quote_newlines(self) -> bool:
@@ -165,9 +188,17 @@ class BuiltInCsvSource(CsvSource):
             # A malformed row counts. The job reports the error when it reads the file.
             return True
 
-    def with_settled_types(self, types: Mapping[str, pa.DataType]) -> FileInputFormat:
-        """Return a format that parses text as if these types, which it has inferred, were declared."""
-        return replace(self.format, types={**self.format.types, **types})
+    def with_settled_types(self, types: Mapping[str, pa.DataType], unparsed: Iterable[str]) -> FileInputFormat:
+        """Return a format that parses text as if these types, which it has inferred, were declared.
+
+        Those columns keep the default spellings of None, and the `unparsed` ones get them, since a writer types them.
+        """
+        null_values = self.spellings()["null_values"]
+        names = {*unparsed, *(name for name in types if not is_text(types[name]))}.difference(self.format.types)
+        format = replace(self.format, types={**self.format.types, **types})
+        if not names or OTHER_COLUMNS in null_values:
+            return format
+        return replace(format, null_values=dict.fromkeys(sorted(names), DEFAULT_NULLS) | null_values)
 
     def for_dataset(self) -> InputFormat:
         """Require type inference, so that files that cannot be sampled are not silently read as strings."""

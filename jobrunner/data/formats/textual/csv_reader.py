@@ -9,14 +9,16 @@ from typing import Any, BinaryIO
 from jobrunner.data.formats.column_names import normalized_name
 from jobrunner.data.formats.csv.arrow_rows import split_with_arrow
 from jobrunner.data.formats.csv.columns import STRING, Column, MisfitError, Misfits, to_batch, to_dicts
-from jobrunner.data.formats.csv.rows import BadRow, RowError, Rows, Shape, index_among, split
-from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.csv.rows import BadRow, RowError, Rows, Shape, split
+from jobrunner.data.formats.csv.spellings import Spelling
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.line_starts import index_among
 from jobrunner.data.formats.options import hints_of
 from jobrunner.data.formats.read_context import ByteRange
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.blocks import BATCH_BYTES, BLOCK_BYTES, LIST_BYTES, TextRange
 from jobrunner.data.formats.textual.csv_blocks import MULTILINE_ADVICE, RowBlock, Splitter, row_blocks
-from jobrunner.data.formats.textual.csv_head import describe_repeated, head_for_rows, repeated_names, row_dialect
+from jobrunner.data.formats.textual.csv_head import head_for_rows, row_dialect
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.support.errors import BadInput
@@ -96,33 +98,24 @@ class CsvReader(RecordReader):
     def _columns(self, names: Sequence[str], source: TextRange) -> list[Column]:
         """Return the columns to read from a file with these names. Raises BadInput."""
         options = self._options
-        csv_source = options.open_source()
+        spellings = options.open_source().spellings()
         hints = hints_of(options)
         notations = dict(hints.notations)
         if options.types and not options.names:
             self._refuse_misspelt_types(names)
-        type_names = self._wanted_types(names)
-        for name in filter(type_names.__contains__, repeated_names(names)):
-            raise BadInput(describe_repeated(source.url, name), url=source.url, offset=0)
-
-        columns = []
-        for name, type_name in type_names.items():
-            is_inferred = name not in options.types
-            notation = notations.get(name, "")
-            if not notation and not is_inferred and type_name != STRING:
-                notation = csv_source.notation_of(value_texts.named_type(type_name))
-            column = Column(
+        return [
+            Column(
                 name=name,
                 type_name=type_name,
-                null_values=csv_source.null_values,
-                notation=notation,
-                is_inferred=is_inferred,
+                spelling=Spelling(name, spellings),
+                notation=notations.get(name, ""),
+                is_inferred=name not in options.types,
                 is_recorded=name in hints.recorded_columns,
                 finds_all_misfits=self._skips_bad_rows,
                 is_utf8=source.text.encoding == "utf-8" and not source.text.is_transcoded,
             )
-            columns.append(column)
-        return columns
+            for name, type_name in self._wanted_types(names).items()
+        ]
 
     def _wanted_types(self, names: Sequence[str]) -> dict[str, str]:
         options = self._options

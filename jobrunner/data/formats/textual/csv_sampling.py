@@ -15,7 +15,6 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.csv.arrow_rows import split_with_arrow
-from jobrunner.data.formats.csv.columns import with_nulls
 from jobrunner.data.formats.csv.quotes import may_span_lines
 from jobrunner.data.formats.csv.rows import RowError, Shape
 from jobrunner.data.formats.csv.sample import Sample, SampledBlock
@@ -123,15 +122,8 @@ def _read_window(
             # A later window may have started inside a field.
             if block.rows.bad and byte_range.start:
                 return window
-            columns = {
-                name: with_nulls(texts, options.open_source().null_values) for name, texts in block.rows.columns.items()
-            }
             place = partial(_place, source.url, options, block, encoding=byte_range.context.encoding)
-            window.blocks.append(
-                SampledBlock(
-                    url=shown_url(source.url), names=head.names, rows=replace(block.rows, columns=columns), place=place
-                )
-            )
+            window.blocks.append(SampledBlock(shown_url(source.url), head.names, block.rows, place))
             window.text_bytes += len(block.data)
             window.has_multiline_rows |= may_span_lines(block.rows.data, dialect)
             if window.text_bytes >= bytes_max:

@@ -8,25 +8,23 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import astuple, replace
 
 from jobrunner.data.formats.column_names import check_same_columns
+from jobrunner.data.formats.csv.spellings import OTHER_COLUMNS
 from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.read_context import (
-    AMBIGUOUS_COLUMNS,
-    BLANK_COLUMNS,
-    NOTATIONS,
-    UNREADABLE_COLUMNS,
+    TEXT_NOTES,
     ReadContext,
     planning_of,
     warn_once,
 )
-from jobrunner.data.formats.textual.csv_head import Head, describe_repeated, read_head, repeated_names
+from jobrunner.data.formats.textual.csv_head import Head, read_head
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_sample import sample_once
 from jobrunner.data.formats.textual.csv_sampling import sampled_files, take_sample
@@ -52,8 +50,8 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
     _log_inferred(choices)
     described = (names for file, header in headers.items() if header for names in (header, file_columns(file)))
     known_columns = dict.fromkeys(chain.from_iterable(described))
-    if known_columns and not known_columns.keys() >= {*options.types, *options.columns}:
-        raise SpecError(_describe_unknown(options, known_columns))
+    if known_columns:
+        _refuse_unknown(options, known_columns)
 
 
 def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
@@ -75,13 +73,10 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     """
     files = [file for file in files if file.bytes]
     first_files: dict[str, InputFile] = {}
-    repeated: dict[str, str] = {}
     headers, choices = _headers(options, files, context)
     for file, header in headers.items():
         for name in header:
             first_files.setdefault(name, file)
-        for name in repeated_names(header):
-            repeated.setdefault(name, describe_repeated(file.url, name))
     names = list(first_files or options.names)
     if not names:
         return None
@@ -92,8 +87,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     # All files may lack some columns of the output table, whose types are preferred if the sample fits them.
     expected = planning_of(context).expected
     known_columns |= dict.fromkeys(expected.optional)
-    if not known_columns.keys() >= {*options.types, *options.columns}:
-        raise SpecError(_describe_unknown(options, known_columns))
+    _refuse_unknown(options, known_columns)
 
     if options.columns:
         names = list(filter(set(names).__contains__, options.columns))
@@ -102,7 +96,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
 
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     untyped_names = [name for name in names if name not in types]
-    notes: dict[bytes, object] = {UNREADABLE_COLUMNS: repeated}
+    metadata = None
     if untyped_names and options.infer_types is not False:
         sampled = sampled_files(files, required={first_files[name] for name in untyped_names if files})
         has_all_files = len(sampled) == len(files)
@@ -114,10 +108,10 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
             warn_once(warning)
         types |= inferred.types
         choices |= inferred.choices
-        notes |= {BLANK_COLUMNS: inferred.blank, NOTATIONS: inferred.notations, AMBIGUOUS_COLUMNS: inferred.ambiguous}
+        if notes := msgspec.to_builtins(inferred.notes):
+            metadata = {TEXT_NOTES: json.dumps(notes)}
 
     _log_inferred(choices)
-    metadata = {key: json.dumps(msgspec.to_builtins(note)) for key, note in notes.items() if note} or None
     return pa.schema([(name, types.get(name, pa.string())) for name in names], metadata)
 
 
@@ -128,8 +122,7 @@ def _sample_and_infer(
 
     sample = take_sample(options, files, names, context)
     sample = replace(sample, has_all_rows=sample.has_all_rows and has_all_files)
-    url = min((shown_url(file.url) for file in files), default="")
-    return infer_columns(sample, names, options, planning_of(context).expected, url=url)
+    return infer_columns(sample, names, options.open_source().spellings(), planning_of(context).expected)
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -150,19 +143,34 @@ def _headers(
     """Return the column names of each file, and the inferred layouts. Raises SpecError if the files disagree."""
     headers = {}
     choices: dict[str, str] = {}
-    doubts = set()
+    doubts: dict[str, str] = {}  # One file stands for all that are alike.
     for file, head in zip(files, map_files(partial(_head_of, options, context), files), strict=True):
         headers[file] = head.names
-        layout = head.layout
-        # One file stands for all that are alike.
-        if layout.doubt and layout.doubt not in doubts:
-            warn_once(f"{shown_url(file.url)}, {layout.doubt}")
-        doubts.add(layout.doubt)
-        if layout.inferred:
-            choices.setdefault(", ".join(layout.inferred), shown_url(file.url))
-    columns = ((file.url, names) for file, names in headers.items())
-    check_same_columns(columns, selected=options.columns, declared=options.types)
+        for doubt in filter(None, (head.layout.doubt, _describe_numbered(head, options))):
+            doubts.setdefault(doubt, f"{shown_url(file.url)}, {doubt}")
+        if head.layout.inferred:
+            choices.setdefault(", ".join(head.layout.inferred), shown_url(file.url))
+    try:
+        columns = ((file.url, names) for file, names in headers.items())
+        check_same_columns(columns, selected=options.columns, declared=options.types)
+    except SpecError as error:
+        # A title that was taken for the header may be the cause, and then no other advice helps.
+        causes = (message for message in doubts.values() if "may be the header" in message)
+        raise SpecError(". ".join([error.message, *islice(causes, 1)])) from None
+    for message in doubts.values():
+        warn_once(message)
     return headers, choices
+
+
+def _describe_numbered(head: Head, options: CsvOptions) -> str:
+    """Return the warning for a header that repeats a name, or ""."""
+    if options.names or not head.layout.header_lines:
+        return ""
+    numbered = [
+        name for cell, name in zip(head.layout.first_row, head.names, strict=True) if cell.strip() and cell != name
+    ]
+    problem = f"line {head.layout.skipped_lines + 1}: the header repeats names, so they are numbered"
+    return f"{problem}: {', '.join(map(repr, numbered)):.500}" if numbered else ""
 
 
 def _head_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Head:
@@ -176,10 +184,12 @@ def _head_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Head
     return head
 
 
-def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) -> str:
-    columns = f"its columns are {', '.join(map(repr, known_columns)):.500}"
-    if unknown := [name for name in options.columns if name not in known_columns]:
-        fix = "names= gives names to the columns of files without a header"
-        return f"columns= names {', '.join(map(repr, unknown))}, which the CSV input lacks; {columns}; {fix}"
-    unknown = [name for name in options.types if name not in known_columns]
-    return f"types= names {', '.join(map(repr, unknown))}, which the CSV input lacks; {columns}"
+def _refuse_unknown(options: CsvOptions, known_columns: Mapping[str, object]) -> None:
+    spellings = {
+        keyword: option.keys() - {OTHER_COLUMNS} for keyword, option in options.open_source().spellings().items()
+    }
+    for keyword, names in {"columns": options.columns, "types": options.types, **spellings}.items():
+        if unknown := [repr(name) for name in names if name not in known_columns]:
+            columns = f"its columns are {', '.join(map(repr, known_columns)):.500}"
+            fix = "; names= gives names to the columns of files without a header" if keyword == "columns" else ""
+            raise SpecError(f"{keyword}= names {', '.join(unknown)}, which the CSV input lacks; {columns}{fix}")

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from itertools import chain, pairwise
 from typing import Any, BinaryIO, TypeVar
 
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.formats.line_starts import line_starts
+from jobrunner.data.formats.line_starts import index_among, line_starts
 from jobrunner.data.formats.read_context import BadRecord, ByteRange
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.blocks import (
@@ -50,7 +49,7 @@ class LineReader(RecordReader):
         # Why records of the block are skipped. They are first rejected, and then dropped, which renumbers the others.
         self._rejected: dict[int, str] = {}  # By the index that `position` takes.
         self._dropped: dict[int, str] = {}  # By the index in `_starts`.
-        self._gaps: list[int] = []  # For each of `_dropped`, the number of records before it that are left.
+        self._gaps: list[int] = []  # The keys of `_dropped`, in order.
         self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -59,11 +58,9 @@ class LineReader(RecordReader):
     def position(self, record: int) -> RecordPosition:
         """Return the position of a record by its index in the last list. The first call for a block is slow."""
         starts = self._indexed_starts()
-        return RecordPosition(self.url, self._offset + int(starts[min(self._index_of(record), len(starts) - 1)]))
-
-    def _index_of(self, record: int) -> int:
-        """Return the index in `_record_starts` of a record that the reader yields."""
-        return record + bisect_right(self._gaps, record)
+        return RecordPosition(
+            self.url, self._offset + int(starts[min(index_among(self._gaps, record), len(starts) - 1)])
+        )
 
     def _indexed_starts(self) -> Sequence[int]:
         if self._indexed_block is not self._data:
@@ -119,7 +116,7 @@ class LineReader(RecordReader):
             self._offset = offset
             return
 
-        for index in sorted(self._dropped):
+        for index in self._gaps:
             start, end = self._span_of(index)
             self._source.skip_record(self._offset + start, data[start:end], self._dropped[index])
         if first is not None:
@@ -135,13 +132,13 @@ class LineReader(RecordReader):
     def _drop_rejected(self) -> list[int]:
         """Return the marked records in order. The caller must remove them, since later ones now move up."""
         rejected, self._rejected = self._rejected, {}
-        self._drop({self._index_of(record): reason for record, reason in rejected.items()})
+        self._drop({index_among(self._gaps, record): reason for record, reason in rejected.items()})
         return sorted(rejected)
 
     def _drop(self, reasons: Mapping[int, str]) -> None:
         """Skip records, given by their index in `_record_starts`."""
         self._dropped.update(reasons)
-        self._gaps = [index - count for count, index in enumerate(sorted(self._dropped))]
+        self._gaps = sorted(self._dropped)
 
     def _without_rejected(self, records: list[T]) -> list[T]:
         if not self._rejected:
@@ -151,7 +148,7 @@ class LineReader(RecordReader):
 
     def _remaining_data(self) -> bytes:
         """Return the block without the records that were dropped."""
-        spans = pairwise([(0, 0), *map(self._span_of, sorted(self._dropped)), (len(self._data), 0)])
+        spans = pairwise([(0, 0), *map(self._span_of, self._gaps), (len(self._data), 0)])
         return b"".join(self._data[start:end] for (_, start), (end, _) in spans)
 
     def _error(self, number: int, reason: str) -> BadRecord:
@@ -188,7 +185,14 @@ class LineReader(RecordReader):
         try:
             return data.decode(self._source.text.encoding)
         except UnicodeDecodeError as error:
-            return self._decode_undecodable(data, error)
+            if self._errors != "strict":
+                self._source.count_undecodable(data)
+                return self._source.decode_leniently(data)
+            if self.skip_record is None or not self._has_known_records():
+                offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
+                raise self._source.error_at(offset, self._source.describe_undecodable(error)) from error
+        self._drop_undecodable()
+        return self._remaining_data().decode(self._source.text.encoding)
 
     def _lines(self, data: bytes) -> list[str]:
         text = self._decode_text(data)
@@ -199,16 +203,6 @@ class LineReader(RecordReader):
             # Drop the empty string after the last newline.
             lines.pop()
         return lines
-
-    def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
-        if self._errors == "strict":
-            if self.skip_record is not None and self._has_known_records():
-                self._drop_undecodable()
-                return self._remaining_data().decode(self._source.text.encoding)
-            offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
-            raise self._source.error_at(offset, self._source.describe_undecodable(error)) from error
-        self._source.count_undecodable(data)
-        return self._source.decode_leniently(data)
 
     def _has_known_records(self) -> bool:
         """Return whether `_record_starts` finds all records of the text that is being decoded."""

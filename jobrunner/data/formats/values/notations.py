@@ -17,15 +17,15 @@ from jobrunner.data.columns.types import NUMBERS, family
 from jobrunner.data.formats.values.text_types import blank_as_null, infer_type
 from jobrunner.support.system.imports import pc
 
-_GROUP_MARKS = {",": r"[.' \x{a0}\x{202f}’]", ".": r"[,' \x{a0}\x{202f}’]"}
+_GROUP_MARKS = {",": "[.' \xa0\u202f’]", ".": "[,' \xa0\u202f’]"}
 NUMBER_PATTERNS = {
     mark: rf"(\d+|[1-9]\d{{0,2}}({groups}\d{{3}})+)(\{mark}\d+)?([eE][-+]?\d+)?"
     for mark, groups in _GROUP_MARKS.items()
 }
 
 # In both orders, to learn whether a column could have either.
-_DAY_OR_MONTH_FIRST = [f"%{one}{mark}%{two}{mark}%Y" for mark in "/.-" for one, two in ("dm", "md")]
-DATE_FORMATS = (*_DAY_OR_MONTH_FIRST, "%Y/%m/%d", "%Y.%m.%d", "%d %b %Y", "%d-%b-%Y", "%b %d, %Y", "%b %d %Y")
+DAY_OR_MONTH_FIRST = [f"%{one}{mark}%{two}{mark}%Y" for mark in "/.-" for one, two in ("dm", "md")]
+DATE_FORMATS = (*DAY_OR_MONTH_FIRST, "%Y/%m/%d", "%Y.%m.%d", "%d %b %Y", "%d-%b-%Y", "%b %d, %Y", "%b %d %Y")
 
 _DAY_AND_TIME = r"(?s)^(?P<day>.*?)(?P<time>(?:,? |T)\d\d?:\d\d(?::\d\d(?:\.\d+)?)?(?: ?[AaPp][Mm])?)?$"
 _TIME = re.compile(r"(\d+)(:[\d:.]+) ?(?:([ap])m)?", re.IGNORECASE)
@@ -66,21 +66,15 @@ def fits(texts: pa.Array, notation: str) -> bool:
     return all(suits(notation, infer_type(in_plain_notation(part, notation))) for part in (texts[:16], texts))
 
 
-def notation_advice(text: str, data_type: pa.DataType) -> str:
-    """Return the option with which a string would be a value of this type, or ""."""
-    candidates = (notation for notation in (*NUMBER_PATTERNS, *DATE_FORMATS) if suits(notation, data_type))
+def fitting_notations(text: str, data_type: pa.DataType) -> list[str]:
+    """Return the notations in which a string would be a value of this type."""
     # Without a mark, the string is no better in any notation.
-    if not re.search(r"\d[^\d]+\d", text):
-        return ""
-    return advice_for([notation for notation in candidates if fits(text_column([text]), notation)])
+    candidates = (*NUMBER_PATTERNS, *DATE_FORMATS) if re.search(r"\d[^\d]+\d", text) else ()
+    return [notation for notation in candidates if suits(notation, data_type) and fits(text_column([text]), notation)]
 
 
-def option_for(notation: str) -> str:
-    return f"{'date_format' if is_date_format(notation) else 'decimal'}={notation!r}"
-
-
-def advice_for(notations: list[str]) -> str:
-    return f"pass {' or '.join(map(option_for, notations))}" if notations else ""
+def keyword_of(notation: str) -> str:
+    return "date_format" if is_date_format(notation) else "decimal"
 
 
 def _iso_dates(texts: pa.Array, format: str) -> pa.Array:

@@ -131,14 +131,16 @@ def test_blank_header_cells_are_named_by_position() -> None:
     assert rows_in(",a, ,\n1,2,3,4\n", jr.Csv()) == [{"f0": "1", "a": "2", "f2": "3", "f3": "4"}]
 
 
-def test_equal_names_are_refused_only_if_read() -> None:
-    assert rows_in("x,n,x\na,1,b\n", jr.Csv(columns=["n"])) == [{"n": "1"}]
-    assert jr.read_csv("a.csv").select("n").collect(inline=True) == [{"n": 1}]
+def test_repeated_names_are_numbered(caplog: pytest.LogCaptureFixture) -> None:
+    expected = {"x": "a", "x_3": "b", "x_2": "c", "x_4": "d", "f4_2": "e", "f4": "f"}
+    assert rows_in("x,x,x_2,x,,f4\na,b,c,d,e,f\n", jr.Csv()) == [expected]
+    assert jr.read_csv("a.csv", columns=["x_3"]).collect(inline=True) == [{"x_3": "b"}]
+    assert "a.csv, line 1: the header repeats names, so they are numbered: 'x_3', 'x_4'" in caplog.text
 
-    with pytest.raises(jr.SpecError, match=r"a.csv.*named 'x'"):
-        jr.read_csv("a.csv").collect(inline=True)
-    with pytest.raises(BadInput, match="named 'x'"):
-        read_file(jr.Csv(), Path("a.csv"))
+
+def test_empty_field_at_the_end_of_a_file_is_none_after_a_quoted_one() -> None:
+    Path("a.csv").write_text('a,b\nx,y\n"z",')
+    assert jr.read_csv("a.csv").collect(inline=True)[1] == {"a": "z", "b": None}
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ import csv
 import gzip
 import io
 import random
+import re
 from datetime import date, datetime, timedelta
 from pathlib import Path
 
@@ -74,8 +75,16 @@ def test_layout_is_inferred_by_datasets_and_jobs(text, caplog):
         (",size\n\nhat,S\n\ncap,M\n", {}, {"f0": "hat", "size": "S"}),
         ("#,size\na,S\nb,M\n", {}, {"#": "a", "size": "S"}),
         ('" a",b\n x,y\n', {}, {" a": " x", "b": "y"}),
+        ("#name,team,\nAnn,red,late\nBob,blue,\n", {}, {"#name": "Ann", "team": "red", "f2": "late"}),
+        ("#name,age,\nAnn,3,late\nBob,4,\n", {}, {"#name": "Ann", "age": 3, "f2": "late"}),
+        ("job,who,,\n\nmop,Ann,a,b\ndust,Cy,c,d\n", {}, {"job": "mop", "who": "Ann", "f2": "a", "f3": "b"}),
+        ("town,2025,2026,note\nGraz,1,2,x\n", {}, {"town": "Graz", "2025": 1, "2026": 2, "note": "x"}),
+        ("town,2025,\nGraz,1,\n", {}, {"town": "Graz", "2025": 1, "f2": None}),
+        ("town,2025,note\nGraz,1.5,x\n", {}, {"town": "Graz", "2025": 1.5, "note": "x"}),
         ("town,2025,2026\nGraz,1,2\n", {}, {"town": "Graz", "2025": 1, "2026": 2}),
         ("a,b,c\nx,y\n1,2\n3,4\n", {"ragged": "fill"}, {"a": "x", "b": "y", "c": None}),
+        ("id,a;b;c\n1,x;y;z\n", {}, {"id": 1, "a;b;c": "x;y;z"}),
+        ("item;price, net\nbolt;2,5\n", {}, {"item": "bolt", "price, net": 2.5}),
         ("a;b\n1;2\n", {"delimiter": ","}, {"a;b": "1;2"}),
         ("1;2\n", {"names": ["line"]}, {"line": "1;2"}),
         ("1;2,5\n3;4,5\n", {"names": ["a", "b"]}, {"a": 1, "b": 2.5}),
@@ -93,6 +102,8 @@ def test_nothing_is_inferred_without_proof_or_against_an_option(text, options, f
         ("bolt,4.5\nnut,17\n", r"line 1: '4.5'.*names=", {"names": ["item", "stock"]}),
         ("bolt,4\nnut,17\n", r"line 1: '4'.*names=", {"names": ["item", "stock"]}),
         ("bolt,1990\nnut,1985\n", r"line 1: '1990'.*names=", {"names": ["item", "year"]}),
+        ("bolt,2000,red\nnut,350,blue\n", r"line 1: '2000'.*names=", {"names": ["item", "stock", "color"]}),
+        ('item;stock\nbolt;4;"\n"\nnut;17; \n', 'line 2 .*ragged="fill"', {"ragged": "fill"}),
         ("item,stock\nbolt,4\nnut\n", 'line 3 .*ragged="fill"', {"ragged": "fill"}),
         ("Inventory\nitem,size\nbolt,S\nnut,M\n", "line 2 .*skip_rows=", {"skip_rows": 1}),
         ('item,size\n"bolt,S\nnut,M\n', 'line 2 .*not closed.*quote=""', {"quote": ""}),
@@ -114,6 +125,8 @@ def test_refusal_names_the_line_and_an_option_that_helps(text, message, options)
         ('hall;item;stock\n1;bolt;4\n1;"Bolt total";4\n2;nut;17\n', "line 3: the row with 'Bolt total' may hold"),
         ("item,stock\nbolt,4\nnut,17\nTotal stock,21\n", "line 4: the row with 'Total stock' may hold totals"),
         ("item;a|b\nbolt;c|d\nnut;e|f\n", "line 1: both ';' and '|' could separate the fields"),
+        ("job,who,,,,\n\na,b,c,d,e,f\ng,h,i,j,k,l\n", "line 1 is skipped as a title"),
+        ("sizes\n\nS;M\n", "line 1 is skipped as a title"),
         ("item,2025\nnut,17\n", "line 1: '2025' looks like a value"),
     ],
 )
@@ -154,7 +167,7 @@ def test_spreadsheets_and_web_pages_are_told_apart_from_csv():
     with pytest.raises(jr.SpecError, match="web page"):
         saved("<!DOCTYPE html>\n<p>Sign in</p>\n").collect()
     Path("a.xlsx").write_bytes(b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml")
-    with pytest.raises(jr.SpecError, match="save it as CSV"):
+    with pytest.raises(jr.SpecError, match=r"save it as CSV.*docs/recipes/workbooks\.md"):
         jr.read_csv("a.xlsx").collect()
 
 
@@ -167,6 +180,16 @@ def test_too_many_columns_and_too_deep_nesting_are_refused():
             jr.read_json("a.jsonl").write_parquet("out", inline=True)
 
 
+@pytest.mark.parametrize("wrapped", ["%s", '{"scores": %s}'])
+def test_json_whose_names_are_data_is_refused_before_it_gets_a_cell_for_each(wrapped):
+    Path("a.jsonl").write_text("".join(wrapped % f'{{"user{number}": 1}}' + "\n" for number in range(40_000)))
+    with pytest.raises(jr.JobrunnerError, match="more than 4000 different names"):
+        jr.read_json("a.jsonl").write_parquet("out", inline=True)
+    job = jr.Job(map=jr.batch(lambda batch: batch), input_format="jsonl")
+    with pytest.raises(jr.JobrunnerError, match="100000 columns"):
+        job.run(input="a.jsonl", output="out", inline=True)
+
+
 # --- numbers and dates -----------------------------------------------------------------------------------------------
 
 
@@ -176,6 +199,11 @@ def test_too_many_columns_and_too_deep_nesting_are_refused():
         (["1.250,75", "3", "-0,5", ""], {}, [1250.75, 3.0, -0.5, None]),
         (["1,250.75", "3"], {}, [1250.75, 3.0]),
         (["1\u202f250,75"], {}, [1250.75]),
+        (["2,0", "2,25"], {}, [2.0, 2.25]),
+        (["12,50", "3,5", "7,05"], {}, [12.5, 3.5, 7.05]),
+        ([*["1,250"] * 6, "1,250.5"], {}, [*[1250.0] * 6, 1250.5]),
+        (["2,5", "NA"], {}, [2.5, None]),
+        (["1.250", "7"], {"decimal": {"x": ","}}, [1250, 7]),
         (["1.250", "7"], {"decimal": ","}, [1250, 7]),
         (["1.250", "7"], {"decimal": "."}, [1.25, 7.0]),
         (["1.250", "0.125"], {}, [1.25, 0.125]),
@@ -196,8 +224,17 @@ def test_notation_is_read_if_stated_or_proven(texts, options, expected):
     ("texts", "message"),
     [
         (["5", "120", "#REF!"], "line 4.*'#REF!'.*null_values="),
-        (["5", "NA", "120"], "line 3.*'NA'.*null_values="),
-        (["15", "NULL", "20"], "line 3.*'NULL'.*null_values="),
+        (["5", "NA", "n/a", "120"], r"line 4.*'n/a'.*null_values=\{'x': \['NA', 'n/a'\]\}"),
+        ([*["12,407"] * 6, "3,75"], "line 8.*'3,75' is unlike most values, such as '12,407'"),
+        ([*["12,407"] * 30, "3,75", "1,2500"], "line 32.*'3,75' is unlike"),
+        ([*["12.407"] * 6, "3.75"], "line 8.*'3.75' is unlike"),
+        (["3,4", "5", "10,20"], "line 4.*'10,20' may be a list"),
+        (["1,1", "1,10"], "line 3.*'1,10' may be a list"),
+        (["120", "02", "7"], "line 3.*'02'.*types="),
+        (["10:15", "9:30"], "line 3.*'9:30'"),
+        (["10:15 AM", "02:00 PM"], "line 2.*'10:15 AM'"),
+        (["Sep 2026", "December 2026"], "line 2.*'Sep 2026'"),
+        (["12/2025", "01/2026"], "line 2.*'12/2025'"),
         (["5", "12x", "120"], "line 3.*'12x'.*null_values="),
         (["5", "120", "<5", ">900"], "line 4.*'<5'"),
         (["5", "120", "tbd", "open"], "line 4.*'tbd'"),
@@ -207,11 +244,11 @@ def test_notation_is_read_if_stated_or_proven(texts, options, expected):
         (["1. Februar 2025", "3. Januar 2025"], "line 2.*'1. Februar 2025'"),
         (["5", "(30)", "120"], r"line 3.*'\(30\)'.*types="),
         (["$5", "$120"], r"line 2.*'\$5'.*cast"),
-        (["7", "1.250"], "line 3.*'1.250'.*decimal=','"),
+        (["7", "1.250"], "line 3.*'1.250'.*decimal=.'x': ','"),
         (["1,250", "7"], "line 2.*'1,250'.*decimal="),
-        (["02/03/2025", "01/04/2025"], "line 2.*date_format='%d/%m/%Y' or date_format='%m/%d/%Y'"),
+        (["02/03/2025", "01/04/2025"], "line 2.*date_format=.'x': '%d/%m/%Y'. or date_format=.'x': '%m/%d/%Y'"),
         (["2025-03-02", "later", "2025-03-01"], "line 3.*'later'"),
-        (["13/03/25", "01/04/25"], "line 2.*date_format='%d/%m/%y'"),
+        (["13/03/25", "01/04/25"], "line 2.*date_format=.'x': '%d/%m/%y'"),
         (["13/03/2025", "31/02/2025", "14/03/2025"], "line 3.*'31/02/2025'"),
     ],
 )
@@ -236,6 +273,9 @@ def test_ambiguous_column_is_passed_on_but_never_ordered(texts, message, caplog)
     "texts",
     [
         ["80331", "01067", "n/a"],
+        ["0171234567", "030123456", "110"],
+        ["09:30", "24:00"],
+        ["Mark 12", "Market 10"],
         ["2025-03-02 10:00:00.123456789", "2025-03-02 09:00:00.123456781"],
         ["20-45-77", "40-47-84"],
         ["1" * 25, "2" * 20],
@@ -272,7 +312,7 @@ def test_one_line_shows_what_was_inferred(caplog):
 def test_value_in_another_notation_is_a_bad_record():
     options = {"decimal": ",", "types": {"x": "float64"}}
     assert values_of(column(["1,5", "2.5"], on_error="skip", **options)) == [1.5]
-    with pytest.raises(jr.JobrunnerError, match=r"line 2 .*decimal=','"):
+    with pytest.raises(jr.JobrunnerError, match=r"line 2 .*decimal=\{'x': ','\}"):
         column(["1,5"], types={"x": "float64"}).collect()
 
 
@@ -288,7 +328,7 @@ def test_load_remembers_notations(write_options):
     load("2", "02/03/2025;1.250")
     rows = jr.read_delta("table").sort("day").collect()
     assert rows == [{"day": date(2025, 1, 13), "price": 2.5}, {"day": date(2025, 3, 2), "price": 1250.0}]
-    with pytest.raises(jr.SpecError, match="date_format='%m/%d/%Y'"):
+    with pytest.raises(jr.SpecError, match=r"date_format=.'day': '%m/%d/%Y'"):
         load("3", "01/14/2025;1")
 
 
@@ -439,12 +479,12 @@ def test_random_table_in_random_layouts(seed, caplog):
 
     expected = sorted(rows, key=lambda row: (row["day"], row["id"]))
     if date_format[1] != "Y" and "%b" not in date_format and all(row["day"].day <= 12 for row in rows):
-        with pytest.raises(jr.SpecError, match=f"line .*date_format='{date_format}'"):
+        with pytest.raises(jr.SpecError, match=f"line .*date_format=.'day': '{date_format}'"):
             read()
         assert read(date_format=date_format) == expected
     else:
         assert read() == expected
-        assert all("not splittable" in message or message.startswith("inferred: ") for message in caplog.messages)
+        assert all(re.search("not splittable|^inferred: |only other files show", text) for text in caplog.messages)
 
 
 def test_notation_of_one_layout_proves_nothing_about_another():
@@ -452,7 +492,7 @@ def test_notation_of_one_layout_proves_nothing_about_another():
     saved("id,x\n2,7\n", "in/2.csv")
     assert values_of(jr.read_csv("in")) == [1.5, 7]
     saved("id,x\n3,1.250\n", "in/3.csv")
-    with pytest.raises(jr.SpecError, match=r"another delimiter.*decimal=','.*union"):
+    with pytest.raises(jr.SpecError, match=r"another delimiter.*decimal=.'x': ','.*union"):
         jr.read_csv("in").collect()
 
 
@@ -464,6 +504,27 @@ def test_totals_above_an_empty_row_are_not_added():
 
 def test_advice_for_a_word_among_local_dates_keeps_the_dates():
     days = ["28.02.2026", "27.02.2026", "26.02.2026", "25.02.2026", "open"]
-    with pytest.raises(jr.SpecError, match=r"date_format='%d.%m.%Y' and on_error='skip'"):
+    with pytest.raises(jr.SpecError, match=r"date_format=.'x': '%d.%m.%Y'. and on_error='skip'"):
         column(days).sort("x").collect()
     assert len(values_of(column(days, types={"x": "date32"}, date_format="%d.%m.%Y", on_error="skip"))) == 4
+
+
+def test_file_that_proves_no_notation_is_named(caplog):
+    saved("id,x\n1,03/02/2026\n", "in/london.csv")
+    saved("id,x\n2,01/28/2026\n3,02/03/2026\n", "in/reno.csv")
+    jr.read_csv("in").count()
+    warning, inferred = caplog.messages
+    assert re.match(r".*/london\.csv: only other files .*date_format=", warning)
+    assert "reno.csv is read with date_format='%m/%d/%Y'" in inferred
+
+
+def test_month_without_rows_may_have_a_title():
+    saved("January\n\nday;x\n2026-01-05;3\n", "in/1.csv")
+    saved("February\n\nday;x\n", "in/2.csv")
+    assert values_of(jr.read_csv("in")) == [3]
+
+    # Without the empty line, this could be one column of lists.
+    saved("March\nday;x\n", "in/3.csv")
+    with pytest.raises(jr.SpecError, match=r"3\.csv, line 2 .*skip_rows=1, delimiter=';'"):
+        jr.read_csv("in").collect()
+    assert values_of(jr.read_csv("in", skip_rows=1, delimiter=";")) == [3]

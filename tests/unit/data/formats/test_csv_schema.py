@@ -115,7 +115,7 @@ def test_sample_includes_end_of_file_unless_rows_span_lines(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     ("value", "advice"),
-    [("1.5", "types={'a': 'float64'}"), ("007", "types={'a': 'string'}"), ("NA", "null_values=['NA']")],
+    [("1.5", "types={'a': 'float64'}"), ("007", "types={'a': 'string'}"), ("-", "null_values={'a': ['-']}")],
 )
 @pytest.mark.parametrize("context", [{}, {"batches": True, "split_bytes": 9}, {"skip_record": ignore_record}])
 def test_later_misfit_fails_with_place_and_fix(tmp_path: Path, value: str, advice: str, context: Any) -> None:
@@ -125,16 +125,6 @@ def test_later_misfit_fails_with_place_and_fix(tmp_path: Path, value: str, advic
     assert not isinstance(caught.value, BadRecord)
     assert f"{path}, line 6 at byte 17: column 'a': {value!r} does not fit int64" in str(caught.value)
     assert advice in str(caught.value)
-
-
-def test_column_that_is_text_because_of_na_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    path = write(tmp_path / "a.csv", "n,country\n1,NO\nNA,NA\n")
-    assert schema_of(Csv(null_values=["NA"]), path).field("n").type == pa.int64()
-    assert schema_of(Csv(types={"n": "string"}), path) == schema_of(Csv(), path) == schema_of(Csv(), path)
-    (message,) = caplog.messages
-    assert "columns text: n;" in message
-    assert "null_values=['NA']" in message
-    assert message.endswith("--format csv:null_values=NA")
 
 
 def test_only_scanned_columns_are_converted(tmp_path: Path) -> None:
