@@ -214,12 +214,17 @@ class LineReader(RecordReader):
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield lines without their terminator. Only \\n terminates a line."""
-    partial_line = b""
+    # A long line is joined once. Adding each block to it would take quadratic time.
+    pieces = list[bytes]()
     for data in blocks:
-        *lines, partial_line = (partial_line + data).split(b"\n")
+        *lines, rest = data.split(b"\n")
+        if lines:
+            lines[0] = b"".join([*pieces, lines[0]])
+            pieces.clear()
+        pieces.append(rest)
         yield from lines
-    if partial_line:
-        yield partial_line
+    if last_line := b"".join(pieces):
+        yield last_line
 
 
 class BatchReader(LineReader):
