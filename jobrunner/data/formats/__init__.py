@@ -9,7 +9,7 @@ provenance         what the guards of a write know about an input
 options            the checks of options that formats share, and the internal options that a dataset's planner sets
 schemas            the option `schema`; `column_options`, `projection` and `merge_rule` implement other shared options
 registry           formats by name, and their descriptions in plans and manifests
-textual/           text, CSV and JSON Lines in files; `csv/` and `line_starts` have their pure functions
+textual/           text, CSV and JSON Lines in files; `csv/` and `record_places` have their pure functions
 tabular/           Parquet and Arrow IPC
 binary/            fixed-length records and whole files
 values/            conversion between Python values and Arrow columns

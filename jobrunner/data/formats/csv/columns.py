@@ -15,6 +15,7 @@ from jobrunner.data.formats.csv.rows import Rows
 from jobrunner.data.formats.csv.spellings import NULL_SPELLINGS, Spelling
 from jobrunner.data.formats.dict_rows import dicts_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, notations, np, pa, pc, value_texts
+from jobrunner.data.formats.record_places import without_indices, without_rows
 
 STRING = "string"
 
@@ -60,7 +61,7 @@ def to_dicts(rows: Rows, columns: Sequence[Column]) -> tuple[list[dict[str, Any]
         values.append(fields)
 
     dicts = dicts_of([column.name for column in columns], values)
-    return [row for index, row in enumerate(dicts) if index not in misfits] if misfits else dicts, misfits
+    return without_indices(dicts, misfits), misfits
 
 
 def to_batch(rows: Rows, columns: Sequence[Column]) -> tuple[pa.RecordBatch, Misfits]:
@@ -75,11 +76,7 @@ def to_batch(rows: Rows, columns: Sequence[Column]) -> tuple[pa.RecordBatch, Mis
             arrays[column.name] = pa.nulls(rows.count, value_texts.named_type(column.type_name))
 
     batch = pa.RecordBatch.from_struct_array(arrow.struct_of(arrays, rows.count))
-    if not misfits:
-        return batch, misfits
-    is_kept = np.ones(len(batch), bool)
-    is_kept[list(misfits)] = False
-    return batch.filter(arrow.array_of(is_kept, pa.bool_())), misfits
+    return without_rows(batch, misfits), misfits
 
 
 def _convert(texts: pa.Array, column: Column) -> tuple[pa.Array, Misfits]:

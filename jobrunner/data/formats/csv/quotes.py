@@ -57,12 +57,12 @@ def plain_size(block: bytes, dialect: Dialect) -> int:
     """Return the size of a block's complete rows, if they are well-formed and quotes alone show their ends, or 0."""
     if dialect.has_escapes(block) or (not dialect.allows_line_breaks and has_open_line(block, dialect)):
         return 0
-    if not len(stray_quotes(block, dialect)):
-        return len(block)
-
     quote = dialect.quote.encode()
-    if block.count(quote) % 2 == 0 or len(stray_quotes(block + quote, dialect)) or not has_plain_lines(block, dialect):
+    if not dialect.has_quotes(block) or block.count(quote) % 2 == 0:
+        return 0 if len(stray_quotes(block, dialect)) else len(block)
+    if len(stray_quotes(block + quote, dialect)) or not has_plain_lines(block, dialect):
         return 0
+
     # The block ends inside quotes. Go back line by line, until the quotes before the line are balanced.
     end = len(block)
     later_quotes = 0

@@ -10,6 +10,7 @@ could turn the rest of a field into rows, and `RowError` is raised.
 from __future__ import annotations
 
 import csv
+import io
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -21,12 +22,10 @@ import msgspec
 from jobrunner.data.formats.csv.dialect import Dialect
 from jobrunner.data.formats.csv.quotes import has_open_line, has_plain_lines, plain_size, stray_quotes
 from jobrunner.data.formats.lazy_imports import np
-from jobrunner.data.formats.line_starts import index_among, line_starts
+from jobrunner.data.formats.record_places import index_among, line_starts, without_indices
 from jobrunner.support.error_text import counted
 
 QUOTE_ADVICE = 'pass quote="" if quotes are ordinary characters, or multiline=True if fields contain line breaks'
-
-type Fields = list[str | None]
 
 
 class RowError(ValueError):
@@ -88,9 +87,7 @@ def split(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
     if not (has_quotes or dialect.is_database_text or dialect.skips_spaces):
         columns = _unquoted_columns(_text_of(block), dialect.delimiter, width)
     if columns is None:
-        size, rows = _parse(block, dialect, width)
-        block = block[:size]
-        good, bad = _fit(rows, dialect, width)
+        block, good, bad = _parse(block, dialect, width)
         columns = list(zip(*good, strict=True)) or [()] * width
 
     wanted = {name: column for name, column in zip(shape.names, columns, strict=True) if name in shape.wanted}
@@ -123,47 +120,45 @@ def _unquoted_columns(text: str, delimiter: str, width: int) -> list[list[str]] 
     return [fields[number::step] for number in range(width)]
 
 
-def _parse(block: bytes, dialect: Dialect, width: int) -> tuple[int, list[Any]]:
-    """Return the size of the complete rows, and the fields or the `BadRow` of each. Raises RowError."""
-    size = len(block)
+def _parse(block: bytes, dialect: Dialect, width: int) -> tuple[bytes, list[Any], dict[int, BadRow]]:
+    """Return the complete rows of a block, the fields of the good ones, and the bad ones. Raises RowError."""
+    complete = block
     if dialect.has_quotes(block) and block.count(dialect.quote.encode()) % 2:
-        size = plain_size(block, dialect) or size
+        complete = block[: plain_size(block, dialect) or None]
 
     # Most blocks need no look at single rows, which is much slower.
-    reader = dialect.reader(dialect.text_lines(_text_of(block[:size])))
+    reader = dialect.reader(dialect.text_lines(_text_of(complete)))
     with suppress(csv.Error):
         rows: list[Any] = list(reader)
+        widths = set(map(len, rows))
+        has_allowed_lines = dialect.allows_line_breaks or reader.line_num == len(rows)
+        if has_allowed_lines and widths == {width}:
+            return complete, rows, {}
         # The fields do not show whether a single blank one had quotes.
-        may_have_spaces = width > 1 and 1 in set(map(len, rows))
-        if (dialect.allows_line_breaks or reader.line_num == len(rows)) and not may_have_spaces:
-            return size, rows if width == 1 else list(filter(None, rows))
+        if has_allowed_lines and width > 1 and all(row[0] and row[0].strip() for row in rows if len(row) == 1):
+            return complete, *_fit(list(filter(None, rows)), dialect, width)
 
     rows = []
     for start, row in _scan(block, dialect, width):
         if row is None:
-            return start, rows
+            return block[:start], *_fit(rows, dialect, width)
         rows.append(row)
-    return len(block), rows
+    return block, *_fit(rows, dialect, width)
 
 
-def _fit(rows: list[Any], dialect: Dialect, width: int) -> tuple[list[Fields], dict[int, BadRow]]:
+def _fit(rows: list[Any], dialect: Dialect, width: int) -> tuple[list[Any], dict[int, BadRow]]:
     """Return the rows that have `width` fields or can be given them, and the others by their index."""
-    if BadRow not in set(map(type, rows)) and set(map(len, rows)) <= {width}:
-        return rows, {}
-    good: list[Fields] = []
     bad = {}
-    for index, row in enumerate(rows):
+    for index, row in [(index, row) for index, row in enumerate(rows) if type(row) is BadRow or len(row) != width]:
         if type(row) is BadRow:
             bad[index] = row
-        elif len(row) == width:
-            good.append(row)
         elif not row:
-            good.append([None if dialect.empty_is_null else ""])
+            rows[index] = [None if dialect.empty_is_null else ""]
         elif dialect.fills_ragged and not _has_extra_value(row, width):
-            good.append(row[:width] + [None] * (width - len(row)))
+            rows[index] = row[:width] + [None] * (width - len(row))
         else:
             bad[index] = ragged_row(row, width)
-    return good, bad
+    return without_indices(rows, bad), bad
 
 
 def _has_extra_value(row: Sequence[str | None], width: int) -> bool:
@@ -199,7 +194,8 @@ class _WatchedLines:
 
 def _scan(block: bytes, dialect: Dialect, width: int) -> Iterator[tuple[int, list[str] | BadRow | None]]:
     """Yield the offset and the fields of each row, or None for an incomplete one. Raises RowError."""
-    lines = _WatchedLines(dialect.lines(block))
+    # A caller may want only the first row of a large block.
+    lines = _WatchedLines(dialect.lines(block) if b"\r" in block else io.BytesIO(block))
     reader = dialect.reader(lines)
     spaces = dialect.spaces
     is_after_malformed = False

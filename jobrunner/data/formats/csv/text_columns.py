@@ -69,6 +69,7 @@ class TextColumn:
     def __init__(self, texts: pa.Array, spelling: Spelling) -> None:
         self.spelling = spelling
         self.written = texts
+        self._masks: dict[str, pa.Array] = {}  # By pattern.
         self.with_default_nulls = spelling.with_default_nulls(texts)
 
     @cached_property
@@ -117,8 +118,8 @@ class TextColumn:
         """Return why a column may not have this decimal mark, although all values fit it."""
         advice = f"if {mark!r} is the decimal mark, pass {self.spelling.notation_options([mark])}"
         is_undecided, is_proof = self.evidence(mark)
-        has_both_marks = self._count(r"\..*,|,.*\.")
-        if not has_both_marks and _is_outvoted(is_proof.true_count, by=is_undecided.true_count, ratio=9):
+        # No slip of a finger gives a value both marks.
+        if _is_outvoted(is_proof.true_count, by=is_undecided.true_count, ratio=9) and not self._count(r"\..*,|,.*\."):
             problem = f"is unlike most values, such as {self._texts[_first(is_undecided)].as_py()!r}"
             return Ambiguity(row=_first(is_proof), problem=problem, advice=f"correct the file, or {advice}")
 
@@ -161,7 +162,9 @@ class TextColumn:
         return 2 * count > len(numbers) or len(pc.binary_length(numbers).unique()) == 1
 
     def _matches(self, pattern: str) -> pa.Array:
-        return pc.match_substring_regex(self._texts, pattern)
+        if pattern not in self._masks:
+            self._masks[pattern] = pc.match_substring_regex(self._texts, pattern)
+        return self._masks[pattern]
 
     def _count(self, pattern: str) -> int:
         return int(self._matches(pattern).true_count)

@@ -69,7 +69,9 @@ def read_head(options: CsvOptions, file: InputFile, context: ReadContext, stream
 
     above_rows = dialect.lines(data)[: layout.skipped_lines + layout.header_lines]
     rows_offset = source.text.start_offset + sum(map(len, above_rows))
-    if header := b"".join(above_rows[layout.skipped_lines :]):
+    header = b"".join(above_rows[layout.skipped_lines :])
+    # Nothing can be wrong with a plain header, and a source may have many small files.
+    if dialect.has_quotes(header) or dialect.has_escapes(header) or not header.isascii():
         _check_header(source, Block(rows_offset - len(header), header, Side.INSIDE), layout, options)
     return Head(layout, options.names or layout.names, rows_offset)
 

@@ -12,9 +12,9 @@ from jobrunner.data.formats.csv.columns import STRING, Column, MisfitError, Misf
 from jobrunner.data.formats.csv.rows import BadRow, RowError, Rows, Shape, split
 from jobrunner.data.formats.csv.spellings import Spelling
 from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.data.formats.line_starts import index_among
 from jobrunner.data.formats.options import hints_of
 from jobrunner.data.formats.read_context import ByteRange
+from jobrunner.data.formats.record_places import index_among
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.blocks import BATCH_BYTES, BLOCK_BYTES, LIST_BYTES, TextRange
 from jobrunner.data.formats.textual.csv_blocks import MULTILINE_ADVICE, RowBlock, Splitter, row_blocks

@@ -37,7 +37,6 @@ from jobrunner.data.formats.lazy_imports import (
     value_texts,
     value_types,
 )
-from jobrunner.data.formats.line_starts import line_starts
 from jobrunner.data.formats.options import hints_of, with_hints
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -54,6 +53,7 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
 from jobrunner.data.formats.readers import open_range, path_value
+from jobrunner.data.formats.record_places import line_starts, without_rows
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
@@ -750,7 +750,9 @@ class TypedJsonReader(JsonReader, BatchReader):
             values = list(map(dict.get, source, repeat(field.name), repeat(self._path_value(field))))
             skips_other_fields = bool(self.options.types)
             columns[field.name] = self._column(values, range(len(rows)), field, skips_other_fields=skips_other_fields)
-        return [self._batch_without_rejected(pa.RecordBatch.from_struct_array(arrow.struct_of(columns, len(rows))))]
+        return [
+            without_rows(pa.RecordBatch.from_struct_array(arrow.struct_of(columns, len(rows))), self._drop_rejected())
+        ]
 
     def _describe_shape(self, row: object) -> str:
         if not isinstance(row, dict):

@@ -9,8 +9,8 @@ from itertools import chain, pairwise
 from typing import Any, BinaryIO, TypeVar
 
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.formats.line_starts import index_among, line_starts
 from jobrunner.data.formats.read_context import BadRecord, ByteRange
+from jobrunner.data.formats.record_places import index_among, line_starts, without_indices
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.blocks import (
     BATCH_BYTES,
@@ -141,10 +141,7 @@ class LineReader(RecordReader):
         self._gaps = sorted(self._dropped)
 
     def _without_rejected(self, records: list[T]) -> list[T]:
-        if not self._rejected:
-            return records
-        cuts = pairwise([-1, *self._drop_rejected(), len(records)])
-        return list(chain.from_iterable(records[before + 1 : end] for before, end in cuts))
+        return without_indices(records, self._drop_rejected())
 
     def _remaining_data(self) -> bytes:
         """Return the block without the records that were dropped."""
@@ -246,13 +243,6 @@ class BatchReader(LineReader):
         The shuffle encodes strings from record functions the same way.
         """
         return data if self._source.is_utf8(data) else self._decode_text(data).encode("utf-8", "surrogatepass")
-
-    def _batch_without_rejected(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        if not self._rejected:
-            return batch
-        is_kept = np.ones(len(batch), bool)
-        is_kept[self._drop_rejected()] = False
-        return batch.filter(arrow.array_of(is_kept, pa.bool_()))
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data = self._as_utf8(data)

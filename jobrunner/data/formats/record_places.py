@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING
 
-from jobrunner.data.formats.lazy_imports import np
+from jobrunner.data.formats.lazy_imports import arrow, np, pa
 
 if TYPE_CHECKING:
     from jobrunner.data.columns.arrow import Integers
@@ -27,3 +28,18 @@ def line_starts(data: bytes, *, quote: str = "", blank: bytes = b"") -> Integers
 def index_among(dropped: Sequence[int], number: int) -> int:
     """Return the index that a remaining record had before the records at these ascending indices were dropped."""
     return number + bisect_right(range(len(dropped)), number, key=lambda count: dropped[count] - count)
+
+
+def without_indices[T](records: list[T], dropped: Collection[int]) -> list[T]:
+    if not dropped:
+        return records
+    cuts = pairwise([-1, *sorted(dropped), len(records)])
+    return list(chain.from_iterable(records[before + 1 : end] for before, end in cuts))
+
+
+def without_rows(batch: pa.RecordBatch, dropped: Collection[int]) -> pa.RecordBatch:
+    if not dropped:
+        return batch
+    is_kept = np.ones(len(batch), bool)
+    is_kept[list(dropped)] = False
+    return batch.filter(arrow.array_of(is_kept, pa.bool_()))
