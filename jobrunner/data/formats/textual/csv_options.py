@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from functools import partial
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, cast
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -171,7 +171,9 @@ class CsvSource(ColumnOptionSource, LineSource):
 
     def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
         as_text = with_hints(replace(self.format, infer_types=False, types={}, columns=()), path_column=None)
-        return with_stored_columns(as_text, file, names, context)
+        # This file may lack a column that these options name.
+        stored = with_stored_columns(replace(as_text, null_values=(), decimal="", date_format=""), file, names, context)
+        return stored and replace(cast(Any, stored), null_values=self.format.null_values)
 
 
 class BuiltInCsvSource(CsvSource):

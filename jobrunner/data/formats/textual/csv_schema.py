@@ -51,7 +51,7 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
     described = (names for file, header in headers.items() if header for names in (header, file_columns(file)))
     known_columns = dict.fromkeys(chain.from_iterable(described))
     if known_columns:
-        _refuse_unknown(options, known_columns)
+        _refuse_unknown(options, known_columns, earlier=())
 
 
 def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
@@ -87,7 +87,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     # All files may lack some columns of the output table, whose types are preferred if the sample fits them.
     expected = planning_of(context).expected
     known_columns |= dict.fromkeys(expected.optional)
-    _refuse_unknown(options, known_columns)
+    _refuse_unknown(options, known_columns, earlier=[*expected.recorded, *expected.types])
 
     if options.columns:
         names = list(filter(set(names).__contains__, options.columns))
@@ -184,10 +184,10 @@ def _head_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Head
     return head
 
 
-def _refuse_unknown(options: CsvOptions, known_columns: Mapping[str, object]) -> None:
-    spellings = {
-        keyword: option.keys() - {OTHER_COLUMNS} for keyword, option in options.open_source().spellings().items()
-    }
+def _refuse_unknown(options: CsvOptions, known_columns: Mapping[str, object], *, earlier: Sequence[str]) -> None:
+    """Raise SpecError if an option names no column. The new files of a load need not have every `earlier` one."""
+    by_column = options.open_source().spellings().items()
+    spellings = {keyword: sorted(option.keys() - {OTHER_COLUMNS, *earlier}) for keyword, option in by_column}
     for keyword, names in {"columns": options.columns, "types": options.types, **spellings}.items():
         if unknown := [repr(name) for name in names if name not in known_columns]:
             columns = f"its columns are {', '.join(map(repr, known_columns)):.500}"

@@ -154,6 +154,14 @@ def test_load_keeps_its_types_on_a_night_with_only_na():
     assert columns == {"day": [date(2027, 1, 13), date(2027, 2, 1)], "double": [10, None]}
 
 
+def test_load_may_lack_a_column_that_an_option_names():
+    pytest.importorskip("deltalake")
+    for name, text in ("1", "id;x\n1;1.250\n"), ("2", "id\n2\n"):
+        saved(text, f"in/{name}.csv")
+        jr.read_csv("in", incremental=True, decimal={"x": ","}).write_delta("table", mode="append", inline=True)
+    assert columns_of(jr.read_delta("table").sort("id"))["x"] == [1250, None]
+
+
 def test_database_table_gets_none_for_na():
     jr.from_items([{"id": 1, "n": 5}]).write_database("sqlite:///a.db", "t", inline=True)
     saved("id,n\n2,NA\n3,7\n").write_database("sqlite:///a.db", "t", mode="append", inline=True)
