@@ -102,10 +102,7 @@ class DelimitedReader(LineReader):
             look_back *= 2
 
     def _record_starts(self) -> list[int]:
-        return [0, *self._record_ends(self._data)]
-
-    def _record_ends(self, data: bytes) -> list[int]:
-        return sorted({*(match.end() for match in self._pattern.finditer(data)), len(data)})
+        return [0, *(match.end() for match in self._pattern.finditer(self._data))]
 
     def _decode(self, data: bytes) -> list[Any]:
         text = self._decode_text(data)

@@ -10,7 +10,7 @@ import json
 import re
 import sys
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from itertools import chain, islice, pairwise, repeat
@@ -325,7 +325,7 @@ class JsonReader(LineReader):
         self._hints = hints_of(options)  # Internal options that a dataset's planner sets.
         self._gives_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
         self._pruning_decoder: msgspec.json.Decoder[Any] | None = None
-        # How often a record was found not to be JSON. Blocks are then searched for such records, ever more closely.
+        # The blocks in which a record was found not to be JSON. Later ones are searched for those, ever more closely.
         self._surprises = 0
 
     def _blocks(self) -> Iterator[Block]:
@@ -339,23 +339,19 @@ class JsonReader(LineReader):
         blank = _BLANK.encode() + b"\n"
         if not any(self._cuts_within_lines(self._data)) and len(starts := line_starts(self._data, blank=blank)):
             return cast(Sequence[int], starts)
-        spans = pairwise([0, *self._record_ends(self._data)])
+        spans = pairwise(
+            sorted([*line_starts(self._data).tolist(), *self._cuts_within_lines(self._data), len(self._data)])
+        )
         return [start for start, end in spans if self._data[start:end].strip(blank)] or [0]
 
-    def _record_ends(self, data: bytes) -> list[int]:
-        return sorted([*super()._record_ends(data), *self._cuts_within_lines(data)])
-
-    def _has_known_records(self) -> bool:
-        # That text may have further line breaks.
-        self._surprises += 1
-        return False
-
     def _without_malformed(self, data: bytes) -> bytes:
-        """Return a block without the records that are not JSON, if those are skipped and one has been seen."""
-        if not self._surprises or self.skip_record is None or len(data) < 2 or self._source.text.encoding != "utf-8":
+        """Return a block without the bad records that are quick to find, if those are skipped."""
+        if self.skip_record is None:
             return data
-        if self._errors == "strict" and not data.isascii():
+        if self._errors == "strict" and not data.isascii() and not self._source.is_decodable(data):
             self._drop_undecodable()
+        if not self._surprises or len(data) < 2 or self._source.text.encoding != "utf-8":
+            return self._remaining_data() if self._dropped else data
 
         starts = self._indexed_starts()
         suspects = _unbraced_records(data, starts)
@@ -605,6 +601,7 @@ class JsonReader(LineReader):
         separated = b"\n".join(data[start:end] for start, end in spans)
         lines = (line for line in self._lines(separated) if line.strip(_BLANK))
         values = [self._decode_line(index, line, parse_float) for index, line in enumerate(lines)]
+        self._surprises += bool(self._rejected)
         if not columns:
             return values
         for index, value in enumerate(values):
@@ -614,14 +611,14 @@ class JsonReader(LineReader):
             values[index] = {name: value[name] for name in columns if name in value}
         return values
 
-    def _decode_line(self, index: int, line: str, parse_float: Callable[[str], object] | None) -> object:
-        """Decode a line with the `json` module, which unlike msgspec accepts NaN and lone surrogates."""
-        try:
+    def _decode_line(self, index: int, line: str, parse_float: type[str] | None) -> object:
+        """Decode a line, or reject it. `json` is slower than msgspec, but accepts NaN and lone surrogates."""
+        with suppress(ValueError, msgspec.DecodeError, RecursionError):
+            return _decoder(None, parse_float).decode(line)
+        with suppress(ValueError, RecursionError):
             return json.loads(line, parse_float=parse_float)
-        except (ValueError, RecursionError) as error:
-            self._surprises += 1
-            offset = self.position(index).offset
-            raise self._source.error_at(offset, self._problem_of(line, offset) or _TOO_DEEP) from error
+        self._reject(index, self._problem_of(line, self.position(index).offset) or _TOO_DEEP)
+        return {}
 
     def _convert_numbers(self, value: object, kind: str, index: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
@@ -651,7 +648,7 @@ def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> 
 def _unbraced_records(data: bytes, starts: Sequence[int]) -> list[int]:
     """Return the indices of the records that are not between braces, as most that are cut off are not."""
     codes = np.frombuffer(data, np.uint8)
-    last_bytes = np.append(starts[1:], len(data)) - 2
+    last_bytes = np.append(starts, len(data))[1:] - 2
     last_bytes -= codes[last_bytes] == ord("\r")
     is_braced = (codes[np.asarray(starts)] == ord("{")) & (codes[last_bytes] == ord("}"))
     return np.flatnonzero(~is_braced).tolist()

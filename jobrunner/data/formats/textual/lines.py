@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from typing import Any, BinaryIO, TypeVar
 
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.read_context import BadRecord, ByteRange
-from jobrunner.data.formats.record_places import index_among, line_starts, without_indices
+from jobrunner.data.formats.record_places import index_among, without_indices
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.blocks import (
     BATCH_BYTES,
@@ -39,7 +39,6 @@ class LineReader(RecordReader):
         self._stream = stream
         self._range = byte_range
         self._errors = context.errors
-        self._counters = context.counters
         self._format = format
         self._source: TextRange  # It is opened by the iteration.
         self._data = b""  # The block of complete lines being decoded.
@@ -81,47 +80,15 @@ class LineReader(RecordReader):
         return copy(self)
 
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
-        """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
-        if self.skip_record is None:
-            return chain.from_iterable(map(decode, self._read_range()))
-        return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_range())
-
-    def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
-        """Decode a block without its bad records. `position` remains valid for everything yielded.
-
-        `decode` drops the usual kinds of bad record in one pass. If it raises instead, the block is bisected.
-        """
-        self._rejected, self._dropped, self._gaps = {}, {}, []
-        saved_counters = dict(self._counters)
-        try:
+        """Apply `decode` to blocks of complete lines, and report the records that it drops before its first result."""
+        for data in self._read_range():
+            self._rejected, self._dropped, self._gaps = {}, {}, []
             decoded = iter(decode(data))
-            # A bad record raises here, before anything is yielded.
-            first = next(decoded, None)
-        except BadRecord as error:
-            self._counters.clear()
-            self._counters.update(saved_counters)
-
-            ends = self._record_ends(data)
-            if len(ends) < 2:
-                self._source.skip_record(self._offset, data, error.fields["reason"])
-                return
-
-            offset = self._offset
-            middle = ends[len(ends) // 2 - 1]
-            for start, end in ((0, middle), (middle, len(data))):
-                self._data = data[start:end]
-                self._offset = offset + start
-                yield from self._skip_bad_records(self._data, decode)
-            self._data = data
-            self._offset = offset
-            return
-
-        for index in self._gaps:
-            start, end = self._span_of(index)
-            self._source.skip_record(self._offset + start, data[start:end], self._dropped[index])
-        if first is not None:
-            yield first
-            yield from decoded
+            first = list(islice(decoded, 1))
+            for index in self._gaps:
+                start, end = self._span_of(index)
+                self._source.skip_record(self._offset + start, data[start:end], self._dropped[index])
+            yield from chain(first, decoded)
 
     def _reject(self, record: int, reason: str) -> None:
         """Mark a record of the block as bad, for `_drop_rejected`. Raises BadRecord unless bad records are skipped."""
@@ -152,10 +119,6 @@ class LineReader(RecordReader):
         """Return the error for a record, given its index in `_data`."""
         return self._source.error_at(self.position(number).offset, reason)
 
-    def _record_ends(self, data: bytes) -> list[int]:
-        """Return the end offset of each record in a block of complete lines."""
-        return [*line_starts(data)[1:].tolist(), len(data)]
-
     def _read_range(self) -> Iterator[bytes]:
         self._source = TextRange(self._stream, self._range, self._format, block_bytes=self._block_bytes())
         for block in self._blocks():
@@ -185,7 +148,7 @@ class LineReader(RecordReader):
             if self._errors != "strict":
                 self._source.count_undecodable(data)
                 return self._source.decode_leniently(data)
-            if self.skip_record is None or not self._has_known_records():
+            if self.skip_record is None:
                 offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
                 raise self._source.error_at(offset, self._source.describe_undecodable(error)) from error
         self._drop_undecodable()
@@ -200,10 +163,6 @@ class LineReader(RecordReader):
             # Drop the empty string after the last newline.
             lines.pop()
         return lines
-
-    def _has_known_records(self) -> bool:
-        """Return whether `_record_starts` finds all records of the text that is being decoded."""
-        return True
 
     def _drop_undecodable(self) -> None:
         self._drop(self._source.undecodable_records(self._data, self._indexed_starts()))

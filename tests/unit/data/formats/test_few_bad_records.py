@@ -6,7 +6,6 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.formats.readers import open_range
-from jobrunner.data.formats.textual.lines import LineReader
 from jobrunner.data.storage.filesystem import stat_input
 
 CSV = jr.Csv(types={"n": "int64", "day": "date32"})
@@ -36,7 +35,7 @@ CASES = {
 
 @pytest.mark.parametrize("batches", [True, False])
 @pytest.mark.parametrize("case", CASES)
-def test_records_and_positions_are_right(tmp_path, monkeypatch, case, batches):
+def test_records_and_positions_are_right(tmp_path, case, batches):
     format, data, good_line, bad_lines = CASES[case]
     rng = random.Random(case)
     good = []
@@ -51,9 +50,6 @@ def test_records_and_positions_are_right(tmp_path, monkeypatch, case, batches):
         data += rng.choices([b"\n", b"\r\n", b"\n\n"], [90, 5, 5])[0]
     (tmp_path / "in").write_bytes(data)
 
-    attempts = []
-    decode = LineReader._skip_bad_records
-    monkeypatch.setattr(LineReader, "_skip_bad_records", lambda *args: attempts.append(1) or decode(*args))
     skipped = []
     context = jr.ReadContext(batches=batches, skip_record=lambda at, text, reason: skipped.append((at.offset, text)))
     reader = open_range(format, jr.ByteRange(stat_input(str(tmp_path / "in")), 0, len(data), context))
@@ -62,4 +58,13 @@ def test_records_and_positions_are_right(tmp_path, monkeypatch, case, batches):
 
     assert records == good
     assert skipped == [(offset, line.decode(errors="backslashreplace")) for offset, line in bad]
-    assert len(attempts) < 8, "the block was bisected"
+
+
+def test_block_of_spaces_may_follow_a_bad_object(tmp_path, monkeypatch):
+    monkeypatch.setattr("jobrunner.data.formats.textual.jsonl.LIST_BYTES", 1)
+    (tmp_path / "in").write_bytes(b'{"n": 1,}\n  \n{"n": 2}\n')
+    file = stat_input(str(tmp_path / "in"))
+    context = jr.ReadContext(skip_record=lambda *_: None)
+    assert [row for rows in open_range(jr.JsonLines(), jr.ByteRange(file, 0, file.bytes, context)) for row in rows] == [
+        {"n": 2}
+    ]
