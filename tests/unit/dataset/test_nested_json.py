@@ -3,6 +3,7 @@
 import json
 import re
 from functools import reduce
+from itertools import accumulate
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 import jobrunner as jr
 from jobrunner.data.formats.textual import jsonl
+from jobrunner.data.formats.textual.blocks import TextRange
 from jobrunner.dataset.rules import optimizer
 from jobrunner.dataset.rules.struct_fields import prune_struct_fields
 
@@ -21,13 +23,13 @@ def small_blocks():
     """Make the reader prune small files, and learn the names from their first lines."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jsonl, "_SAMPLE_BYTES", 1)
-        patch.setattr(jsonl.JsonReader, "_split_block", in_pairs_of_lines)
+        patch.setattr(TextRange, "_cuts", in_pairs_of_lines)
         yield
 
 
-def in_pairs_of_lines(reader, data):
-    lines = data.splitlines(keepends=True)
-    return (b"".join(lines[start : start + 2]) for start in range(0, len(lines), 2))
+def in_pairs_of_lines(source, data, offset, part_bytes):
+    ends = list(accumulate(map(len, data.splitlines(keepends=True)), initial=0))
+    return sorted({*ends[::2], len(data)})
 
 
 def at(path):
