@@ -166,7 +166,7 @@ class Input:
         if not isinstance(self.incremental, bool):
             raise _argument_error("incremental", self.incremental, "True or False")
         if self.on_changed not in get_args(OnChanged):
-            raise _argument_error("on_changed", self.on_changed, "'fail', 'skip' or 'load'")
+            raise _argument_error("on_changed", self.on_changed, "'fail', 'skip', 'load' or 'replace'")
         check_constructor(self.map, "map")
         if self.on_changed != "fail" and not self.incremental:
             raise SpecError("on_changed= needs incremental=True")

@@ -287,7 +287,7 @@ def _delete_killed_results() -> None:
     Embedded clusters do this too, but inline runs have no cluster.
     """
     for run in killed_runs(_RESULT_PREFIX):
-        run.delete_if_killed()
+        run.delete_if_killed(keep_record=True)
 
 
 @contextlib.contextmanager

@@ -258,6 +258,18 @@ def find_manifest_commit(location: "ManifestLocation", request: OutputRequest, *
     return commit_of(manifest, url)
 
 
+def check_single_file(request: OutputRequest, *, is_file: bool, is_other: bool) -> None:
+    """Raise SpecError unless a single file may take the place of what is at the output."""
+    shown = shown_url(request.url)
+    if is_other or request.url.endswith("/"):
+        raise SpecError(f"output: single_file=True needs the path of a regular file, which {shown} is not")
+    # Nothing records whether the file is itself the result of a trial.
+    if is_file and request.is_trial:
+        raise SpecError(f"output: {shown} exists, and {trial_refusal()}; choose another output")
+    if is_file and request.mode == "error":
+        raise SpecError(f"output: {shown} exists; name another, or use {option('mode', 'overwrite')}")
+
+
 def trial_refusal() -> str:
     return f"a trial with {option('limit')} must not change it"
 

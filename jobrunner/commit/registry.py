@@ -5,7 +5,7 @@ from importlib import import_module
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
-from jobrunner.data.storage.urls import is_database_url, refuse_password
+from jobrunner.data.storage.urls import is_database_url, is_local, refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
 
@@ -24,6 +24,8 @@ _ON_DEMAND = {
     "multipart": ("jobrunner.commit.object_store.committer", "ObjectStoreCommitter"),  # For S3.
     "move": ("jobrunner.commit.object_store.committer", "ObjectStoreCommitter"),  # For GCS.
     "manifest": ("jobrunner.commit.object_store.committer", "ManifestCommitter"),  # For any object store.
+    "file": ("jobrunner.commit.directory.file_committer", "FileCommitter"),  # For a single local file.
+    "object": ("jobrunner.commit.object_store.file_committer", "StoreFileCommitter"),  # For one on a store.
     TABLE: ("jobrunner.lakehouse.commit.committer", "LakehouseCommitter"),
     DATABASE: ("jobrunner.connectors.database.commit.committer", "DatabaseCommitter"),
 }
@@ -51,6 +53,10 @@ def choose_committer(url: str, preferred: str = "auto") -> type[OutputCommitter]
     return next(committer for committer in map(committer_named, BUILT_IN) if committer.supports(url))
 
 
+def file_committer(url: str) -> type[OutputCommitter]:
+    return committer_named("file" if is_local(url) else "object")
+
+
 def table_committer(format: TransactionalFormat) -> type[OutputCommitter]:
     return committer_named(DATABASE if isinstance(format, DatabaseFormat) else TABLE)
 
@@ -67,4 +73,6 @@ def committer_at(url: str) -> type[OutputCommitter]:
         return committer_named(DATABASE)
     if committer_named(TABLE).recognizes(url):
         return committer_named(TABLE)
+    if file_committer(url).recognizes(url):
+        return file_committer(url)
     return choose_committer(url)

@@ -224,12 +224,10 @@ def test_incremental_load_needs_another_mode(delta: Lake, landing: Path) -> None
     assert delta.rows() == OLD
 
 
-def test_database_is_merged_instead_of_loaded_incrementally(db: Sqlite, landing: Path) -> None:
-    with pytest.raises(jr.SpecError, match='read all rows and write them with mode="merge"'):
-        db.load(jr.read_parquet(landing, incremental=True), mode="append")
-    db.load(jr.read_parquet(landing), mode="merge", on="day")
+def test_database_is_loaded_incrementally(db: Sqlite, landing: Path) -> None:
+    db.load(jr.read_parquet(landing, incremental=True), mode="append")
     pq.write_table(pa.Table.from_pylist(NEW), landing / "new.parquet")
-    db.load(jr.read_parquet(landing), mode="merge", on="day")
+    db.load(jr.read_parquet(landing, incremental=True), mode="append")
     assert db.run("SELECT * FROM t ORDER BY day") == [("a", 1), ("b", 2)]
 
 

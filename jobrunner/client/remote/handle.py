@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -541,6 +542,8 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     try:
         output = open_output(status.output)
     except SpecError as error:
+        if os.path.isfile(status.output):
+            raise SpecError(f"{status.output} is a single file, which has no manifest; read it like any file") from None
         raise CorruptData(error.message, url=status.output) from error
     writer = status.id
     if status.report is not None and status.report.committed_by is not None:

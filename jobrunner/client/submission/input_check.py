@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 import jobrunner
-from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.directory.paths import SUCCESS, InstanceDirectory, parse_staging_path
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.binary.whole_files import Files
@@ -341,7 +341,11 @@ class _Checker:
             directory.url: directory.names for directory in listing.directories if directory.names is not None
         }
         self._files = cache(lambda: {file.url: file for file in listing.files})
-        self._visits = cache(lambda: Counter((directory.source, directory.url) for directory in listing.directories))
+        self._visits = cache(
+            lambda: Counter(
+                (directory.source, directory.url) for directory in listing.directories if not directory.searched_for
+            )
+        )
         self.skipped: dict[int, list[str]] = {}  # By source, the directories of named outputs, with a trailing slash.
         self.partition_types: dict[str, tuple[tuple[str, str], ...]] = {}  # By the URL of a part.
 
@@ -380,7 +384,9 @@ class _Checker:
         with storage_errors(f"input: {directory.url} could not be checked"):
             names = self._relevant_names(directory)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
-            findings = list[_Finding]()
+            findings = list(self._check_overwrites(directory, names))
+            if directory.searched_for:
+                return findings, hidden_parts
             if directory.has_input:
                 findings += self._check_tables(directory, markers)
             if markers.keys() & {"delta", "iceberg"} and findings:
@@ -396,6 +402,24 @@ class _Checker:
             # The user has chosen these files one by one.
             findings = [replace(finding, is_certain=False) for finding in findings]
         return findings, hidden_parts
+
+    def _check_overwrites(self, directory: InputDirectory, names: Sequence[str]) -> Iterator[_Finding]:
+        """Yield the outputs that the listing has missed, because an overwrite had moved the old one away."""
+        stagings = (parse_staging_path(f"{directory.url}/{name}") for name in names if name.startswith("."))
+        for paths in filter(None, stagings):
+            name = os.path.basename(paths.output)
+            if is_hidden(name) or not fnmatch.fnmatchcase(name, directory.pattern or directory.searched_for):
+                continue
+            commits = (paths.commit, paths.trashed(paths.commit))
+            instances = [InstanceDirectory(f"{commit}/{each}") for commit in commits for each in list_names(commit)]
+            has_moved_old = any(SUCCESS in list_names(instance.old) for instance in instances)
+            # The job may have ended since the listing, and left no trace of an old output.
+            has_ended = not instances and name not in names and SUCCESS in list_names(paths.output)
+            if (has_moved_old or has_ended) and not self._is_read(paths.output):
+                output = shown_url(paths.output)
+                yield _Finding(
+                    f"{output} is being overwritten: try again, or if its job has died, run `jobrunner recover`"
+                )
 
     def _check_tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
         logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLE_KINDS]

@@ -13,7 +13,7 @@ from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.object_store.paths import PROBE
 from jobrunner.commit.recovery import Leftover, OutputLocation
-from jobrunner.commit.registry import choose_committer, table_committer
+from jobrunner.commit.registry import choose_committer, file_committer, table_committer
 from jobrunner.data.formats.outputs import OutputFormat, TransactionalFormat
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password, shown_url
 from jobrunner.support.errors import JobrunnerError
@@ -33,6 +33,7 @@ def clean_up_leftovers(
     is_active: Callable[[JobId], bool] = lambda job: False,
     *,
     format: OutputFormat | None = None,
+    is_single_file: bool = False,
 ) -> None:
     """Clean up an output location for `job`. Jobs for which `is_active` returns True are left alone.
 
@@ -48,7 +49,7 @@ def clean_up_leftovers(
                 output = canonical_output(url)
             else:
                 output = canonical_url(url)
-            committer = choose_committer(output, settings.output.commit)
+            committer = file_committer(output) if is_single_file else choose_committer(output, settings.output.commit)
         location = committer.open_location(output)
 
         for run, killed_job in killed_runs_of(output):

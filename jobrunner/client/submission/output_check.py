@@ -12,7 +12,7 @@ from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
+from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat, part_sink
 from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input, storage_errors
 from jobrunner.data.storage.partition_columns import path_columns
 from jobrunner.data.storage.urls import refuse_ray_working_directory, shown_url
@@ -34,10 +34,12 @@ def check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
         parse_external_lock(settings.output.external_lock)
     graph = request.graph
     _check_table_is_only_output(graph, settings)
+    if graph.is_single_file:
+        _check_single_file(request, settings)
     committer, output_request = choose_output(request, settings)
     target = committer.validate(output_request)
     refuse_ray_working_directory("output", target.url)
-    if output_request.mode == "overwrite":
+    if output_request.mode == "overwrite" and not graph.is_single_file:
         _check_partitioning(graph, target.url)
     return target
 
@@ -54,6 +56,19 @@ def _check_table_is_only_output(graph: JobGraph, settings: Settings) -> None:
     if keeps_records and isinstance(graph.output_format, DatabaseFormat):
         fix = 'set on_error and input.bad_records to "fail" or "skip"'
         raise SpecError(f"a database has no place for kept records; {fix}")
+
+
+def _check_single_file(request: JobRequest, settings: Settings) -> None:
+    graph = request.graph
+    format = graph.output_format
+    needs_directory = {
+        "partition_by=": format.partitioning(),
+        "max_file_bytes=": part_sink(format).file_bytes_max(),
+        "job_id=": request.key,
+        'on_error="keep"': graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records),
+    }
+    for name in filter(needs_directory.get, needs_directory):
+        raise SpecError(f"{name} needs a directory as the output, so it cannot be combined with single_file=True")
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:

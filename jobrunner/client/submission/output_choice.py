@@ -1,7 +1,7 @@
 """Chooses the committer that will publish a job's output, such as that of a directory or of a Delta table."""
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
-from jobrunner.commit.registry import choose_committer, table_committer
+from jobrunner.commit.registry import choose_committer, file_committer, table_committer
 from jobrunner.data.formats.outputs import TransactionalFormat
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.storage.urls import is_database_url
@@ -19,6 +19,8 @@ def choose_output(request: JobRequest, settings: Settings) -> tuple[type[OutputC
         committer = table_committer(graph.output_format)
     elif is_database_url(request.output):
         raise SpecError("the output is the URL of a database, which needs write_database or the format Database")
+    elif graph.is_single_file:
+        committer = file_committer(request.output)
     else:
         committer = choose_committer(request.output, settings.output.commit)
 

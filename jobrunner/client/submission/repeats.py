@@ -48,7 +48,15 @@ def unless_repeated(
         commit = _find_commit(request, settings)
         if commit is None and is_object_store(request.output) and not request.graph.is_incremental:
             _prefetch_for_planning(request, settings, prefetch_calls)
-        clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
+        graph = request.graph
+        clean_up_leftovers(
+            request.output,
+            request.job,
+            settings,
+            is_active,
+            format=graph.output_format,
+            is_single_file=graph.is_single_file,
+        )
         request = with_work(request, settings)
         _raise_if_committed(request, commit)
         try:

@@ -20,7 +20,7 @@ from jobrunner.support.spec.plan_values import FileRange, InputPlan, OutputTarge
 def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
     # With this mode nothing is replaced. Tables have it too: a trial may only create them.
-    if not request.limit or request.file_mode == "error":
+    if not request.limit or request.file_mode == "error" or request.graph.is_single_file:
         return
     from jobrunner.commit.reader import NoOutput, manifest_of, open_output
 

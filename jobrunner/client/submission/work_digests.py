@@ -26,7 +26,7 @@ from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.program.fingerprint import Fingerprinter
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.job_key import WORK_DIGEST_CHARS, Work
+from jobrunner.support.spec.job_key import WORK_DIGEST_CHARS, Work, selection_digest
 from jobrunner.support.spec.plan_values import InputFile
 
 # Up to this size, the submitter reads all local input files.
@@ -69,8 +69,9 @@ def with_work(request: JobRequest, settings: Settings) -> JobRequest:
     inputs = [file for file in files if not file.url.startswith(output)]
     reads_content = sum(file.bytes for file in inputs if is_local(file.url)) <= _READ_BYTES_MAX
     versions = ((file_columns(file), _version_of(file, reads_content=reads_content)) for file in inputs)
+    bound = set(request.graph.description.bound_values())
     work = Work(
-        selection=unordered_digest(selection)[:WORK_DIGEST_CHARS],
+        selection=selection_digest(unordered_digest(selection), unordered_digest(selection | bound)),
         files=unordered_digest(chain(versions, tables.values()))[:WORK_DIGEST_CHARS],
         file_count=len(inputs) + len(tables),
         newest_ms=max([0, *(file.mtime_ns // 1_000_000 for file in inputs)]),

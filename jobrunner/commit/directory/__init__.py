@@ -3,6 +3,7 @@
 One rename publishes the output. During a replacement, the output is briefly absent.
 
 committer.py             the steps of a job; hdfs_committer.py adapts them to HDFS
+file_committer.py        the steps of a job that writes a single file
 paths.py                 layout of the output and the staging directory
 checks.py                validation before submission
 staging.py               setup and cleanup

@@ -40,11 +40,15 @@ def check_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> str:
     `inputs` are files, directories, globs and URLs, either as the user gave them or as listed.
     """
     output = canonical_output(url)
+    check_new_path(output, inputs)
+    _check_existing(output, mode)
+    return output
+
+
+def check_new_path(output: str, inputs: Iterable[str]) -> None:
     # Raises if the staging directory's name would be too long.
     staging_paths(output, _ANY_JOB)
     check_placement(output, inputs)
-    _check_existing(output, mode)
-    return output
 
 
 def check_placement(output: str, inputs: Iterable[str]) -> None:

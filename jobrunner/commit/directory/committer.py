@@ -17,7 +17,7 @@ from jobrunner.commit.committer import (
 )
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
-from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, VolatileDisk
+from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, VolatileDisk, is_directory
 from jobrunner.commit.directory.maintenance import DirectoryLocation
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
@@ -94,6 +94,9 @@ class DirectoryCommitter(OutputCommitter):
 
     @classmethod
     def is_visible(cls, url: str, job: JobId) -> bool:
+        # A single file does not tell which job has written it.
+        if (status := PosixDisk().stat(url)) and not is_directory(status):
+            return True
         location = DirectoryLocation(url, PosixDisk())
         manifest = location.manifest()
         # A job that was submitted later may already have replaced the output.

@@ -2,7 +2,7 @@
 
 Files appear one at a time and `_SUCCESS` comes last, so readers must use `open_output` or wait for `_SUCCESS`.
 
-committer.py    the steps of a job
+committer.py    the steps of a job; file_committer.py adapts them to a single file
 paths.py        layout of the output and staging files
 checks.py       validation and capability probing before submission
 staging.py      setup and cleanup

@@ -134,7 +134,8 @@ def is_inside_output(paths: StorePaths, store: ObjectStore, staged: StagedObject
     else:
         named_paths = [staged.target, staged.source]
     prefix = f"{paths.output}/"
-    return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named_paths)
+    part_paths = [path for path in named_paths if not (path and path == paths.single_file)]
+    return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in part_paths)
 
 
 def record_uploads(store: ObjectStore, path: str, uploads: list[StagedObject]) -> None:

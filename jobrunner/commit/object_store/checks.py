@@ -48,7 +48,7 @@ def check_store_output(
 
     With `as_manifest`, files stay where the attempts wrote them, even if the store could move them to final paths.
     """
-    with _checked_output_url(url, inputs) as output:
+    with checked_output_url(url, inputs) as output:
         store, path = open_store(output)
         capabilities, _, _ = concurrently(
             output,
@@ -77,7 +77,7 @@ def check_store_output(
 
 def probe_location(probe: Callable[[ObjectStore, str], T], url: str, inputs: Iterable[str]) -> T:
     """Probe the store of a directory, once for each job. Raises SpecError if a job cannot write there."""
-    with _checked_output_url(url, inputs) as output:
+    with checked_output_url(url, inputs) as output:
         store, path = open_store(output)
         return cached_for_planning((probe, output), lambda: probe(store, f"{path}/{PROBE}{uuid.uuid4().hex}"))
 
@@ -97,7 +97,7 @@ def caveats(store: StoreCapabilities) -> list[str]:
 
 def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> OutputTarget | None:
     """Validate an output on HDFS. Return None if the server's renames are unreliable. Raises SpecError."""
-    with _checked_output_url(url, inputs) as output:
+    with checked_output_url(url, inputs) as output:
         tree, path = open_tree(output)
         result = _try_renames(tree, path)
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
@@ -122,7 +122,7 @@ def canonical_store_output(url: str) -> str:
 
 
 @contextmanager
-def _checked_output_url(url: str, inputs: Iterable[str]) -> Iterator[str]:
+def checked_output_url(url: str, inputs: Iterable[str]) -> Iterator[str]:
     """Validate and yield the canonical URL. Convert storage errors in the body into SpecError."""
     output = canonical_store_output(url)
     _check_inputs(output, inputs)

@@ -18,6 +18,8 @@ To release a staged file is to move it to its final path. To withdraw it is to m
 kind `manifest` releases nothing: its files stay in data/, and readers find them through _SUCCESS.
 """
 
+import re
+
 import msgspec
 
 from jobrunner.commit.directory.paths import SUCCESS, attempt_directory, hidden_name
@@ -28,6 +30,9 @@ from jobrunner.support.ids import JobId, parse_job_id
 
 ROOT = "_jobrunner"
 PROBE = f"{ROOT}/probe-"
+
+# A single file has its staging files in a directory with such a name, beside it.
+_STAGING_OF_FILE = re.compile(r"(?P<parent>.*)/\.(?P<name>[^/]+)\.jr-file")
 
 
 class StorePaths(msgspec.Struct, frozen=True):
@@ -82,7 +87,13 @@ class StorePaths(msgspec.Struct, frozen=True):
         return f"{self.attempts}/success"
 
     def part(self, name: str) -> str:
-        return f"{self.output}/{name}"
+        return self.single_file or f"{self.output}/{name}"
+
+    @property
+    def single_file(self) -> str:
+        """The path of the job's only file, if `output` merely holds its staging files, or else ""."""
+        match = _STAGING_OF_FILE.fullmatch(self.output)
+        return f"{match['parent']}/{match['name']}" if match else ""
 
     def attempt(self, *, partition: int, attempt: int, token: int) -> str:
         return f"{self.attempts}/{attempt_directory(partition=partition, attempt=attempt, token=token)}"
@@ -96,6 +107,11 @@ class StorePaths(msgspec.Struct, frozen=True):
     def for_job(self, job: JobId) -> "StorePaths":
         """Return the paths of another job at the same output."""
         return StorePaths(self.url, self.output, job)
+
+
+def staging_of_file(url: str) -> str:
+    parent, _, name = url.rpartition("/")
+    return f"{parent}/.{name}.jr-file"
 
 
 def in_place_path(job: JobId, winner: Winner, file: str) -> str:

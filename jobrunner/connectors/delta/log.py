@@ -18,7 +18,7 @@ from uuid import UUID
 
 import pyarrow as pa
 from deltalake import DeltaTable, Schema, TableFeatures
-from deltalake.exceptions import TableNotFoundError
+from deltalake.exceptions import CommitFailedError, TableNotFoundError
 from deltalake.transaction import (
     AddAction,
     CommitProperties,
@@ -30,7 +30,13 @@ from deltalake.transaction import (
 from jobrunner.connectors.delta.file_ranges import delta_ranges
 from jobrunner.connectors.delta.history import entry_digest, read_history
 from jobrunner.connectors.delta.statistics import encode_statistics
-from jobrunner.connectors.delta.transactions import CHECKED, expiring_versions, lasting_transaction
+from jobrunner.connectors.delta.transactions import (
+    CHECKED,
+    expiring_among,
+    expiring_versions,
+    lasting_transaction,
+    transactions_between,
+)
 from jobrunner.data.columns.arrow import numbers_of
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.data.storage.client_cache import refresh
@@ -198,6 +204,7 @@ class _DeltaSnapshot(ParquetSnapshot):
         self._settings = table.metadata().configuration
         self._column_mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
         self._partition_names = table.metadata().partition_columns
+        self._transactions = dict[str, int | None]()  # Those that are known, by name.
 
     def _request(self, action: Callable[[DeltaTable], T]) -> T:
         """Run an action that accesses the store, with retries. Each attempt uses this version and fresh credentials."""
@@ -214,7 +221,14 @@ class _DeltaSnapshot(ParquetSnapshot):
         return _send(self.location, request)
 
     def _transaction_version(self, name: str) -> int | None:
-        return self._request(lambda table: table.transaction_version(name))
+        # deltalake reads the log again for each name.
+        if name not in self._transactions:
+            self._transactions[name] = self._request(lambda table: table.transaction_version(name))
+        return self._transactions[name]
+
+    @cached_property
+    def _expiring_versions(self) -> dict[str, int]:
+        return expiring_versions(f"{self.location}/{LOG}", self.version, self._transaction_version(CHECKED))
 
     def file_count(self) -> int:
         return len(self._add_actions)
@@ -425,7 +439,7 @@ class _DeltaSnapshot(ParquetSnapshot):
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         actions: list[AddAction | RemoveAction] = [*_additions(change, self._partition_names), *self._removals(change)]
-        renewed = expiring_versions(f"{self.location}/{LOG}", self.version, self._transaction_version(CHECKED))
+        renewed = self._expiring_versions
         base = self
         schema = self._table.schema()
         if change.new_layout is not None:
@@ -443,6 +457,20 @@ class _DeltaSnapshot(ParquetSnapshot):
         )
         _sync_log(self.location, base.version + 1)
         return base.version + 1
+
+    def after_lost_race(self, error: Exception) -> TableSnapshot | None:
+        """Read only the commits that have won. On a busy table, loading it again would lose the next race too."""
+        if not isinstance(error, CommitFailedError):
+            return None
+        self._request(DeltaTable.update_incremental)
+        latest = _DeltaSnapshot(self._address, self._table, self._options)
+        if latest.version <= self.version or latest.table_id != self.table_id:
+            return None
+        won = transactions_between(f"{self.location}/{LOG}", self.version, latest.version)
+        latest._transactions = self._transactions | {name: txn.version for name, txn in won.items()}
+        unchanged = {name: version for name, version in self._expiring_versions.items() if name not in won}
+        latest._expiring_versions = unchanged | expiring_among(won)
+        return latest
 
     def _evolved_schema(self, schema: pa.Schema) -> Schema:
         """Convert a new schema. Unchanged columns keep what Arrow's types omit, such as comments."""

@@ -40,6 +40,9 @@ class _LogAction(msgspec.Struct):
     txn: _LoggedTransaction | None = None
 
 
+Transactions = dict[str, _LoggedTransaction]  # The latest of each name.
+
+
 def lasting_transaction(name: str, version: int) -> Transaction:
     return Transaction(name, version, _YEAR_9999_MS)
 
@@ -54,11 +57,25 @@ def expiring_versions(log: str, version: int, checked: int | None) -> dict[str, 
         if last_skipped < checkpoint_version <= version:
             last_skipped = checkpoint_version
             names = parts
-    names = [*names, *(f"{number:020d}.json" for number in range(last_skipped + 1, version + 1))]
+    return expiring_among(_read_transactions(log, [*names, *_entry_names(last_skipped, version)]))
 
-    files = map_urls(lambda name: _read_actions(f"{log}/{name}"), names, urls=[log])
-    latest = {action.txn.app_id: action.txn for actions in files for action in actions if action.txn}
+
+def transactions_between(log: str, version: int, last: int) -> Transactions:
+    """Return the transactions that were committed after `version`, up to `last`."""
+    return _read_transactions(log, _entry_names(version, last))
+
+
+def expiring_among(latest: Transactions) -> dict[str, int]:
     return {name: txn.version for name, txn in latest.items() if txn.last_updated is None and _OWN_NAME.fullmatch(name)}
+
+
+def _entry_names(version: int, last: int) -> list[str]:
+    return [f"{number:020d}.json" for number in range(version + 1, last + 1)]
+
+
+def _read_transactions(log: str, names: Sequence[str]) -> Transactions:
+    files = map_urls(lambda name: _read_actions(f"{log}/{name}"), names, urls=[log])
+    return {action.txn.app_id: action.txn for actions in files for action in actions if action.txn}
 
 
 def _complete_checkpoints(log: str) -> list[tuple[int, list[str]]]:

@@ -82,12 +82,13 @@ class InputDirectory(msgspec.Struct, frozen=True):
     named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
     source: int = 0  # The index of the job's source that this directory belongs to.
     seen: Sequence[str] | None = None  # All entries, if they were listed only to match a glob. `names` is then None.
+    searched_for: str = ""  # Glob for the subdirectories that a pattern descends into.
 
 
 class Listing(msgspec.Struct, frozen=True):
     files: tuple[InputFile, ...]
     directories: tuple[InputDirectory, ...] = ()
-    missing: Mapping[str, str] = {}  # With `may_be_empty`: an error message for each canonical URL that is missing.
+    missing: Mapping[str, str] = {}  # With `may_be_empty`: a message for each missing canonical URL or pattern.
     skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
     warnings: Sequence[str] = ()  # Added later, when the submitter checks that the input is complete.
     links: Mapping[str, set[str]] = {}  # With `may_be_empty`: the symlinked paths that led to each canonical path.
@@ -126,6 +127,11 @@ class _ListingNotes(msgspec.Struct):
     def note_missing(self, url: str, problem: str) -> None:
         self.note_empty(problem)
         self.missing[url] = problem
+
+    def note_no_match(self, pattern: str, shown: str, *, has_directory: bool) -> None:
+        self.note_empty(f"{shown}: nothing matches")
+        if not has_directory:
+            self.missing[pattern] = f"{shown}: nothing matches, because {_fixed_directory(shown)} does not exist"
 
 
 def list_sources(
@@ -296,8 +302,9 @@ def _list_local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
             expand = partial(expand_local, is_wanted=partial(notes.is_wanted, pattern=path), include_hidden=False)
             matches = expand(path)
             if not matches:
-                notes.note_empty(f"{text}: nothing matches")
+                notes.note_no_match(path, text, has_directory=is_directory(_fixed_directory(path) or "."))
             notes.directories += _glob_directories(path, matches, lambda pattern: expand(f"{pattern}/"), _real_path)
+            notes.directories += _glob_levels(path, lambda pattern: expand(f"{pattern}/"), _real_path)
         else:
             matches = [path]
             directory, name = os.path.split(path)
@@ -318,14 +325,19 @@ def _real_path(path: str) -> str:
         return os.path.realpath(path)
 
 
+def _fixed_directory(pattern: str) -> str:
+    """Return the longest directory prefix without wildcards."""
+    while glob.has_magic(pattern):
+        pattern = os.path.dirname(pattern)
+    return pattern
+
+
 def _glob_directories(
     pattern: str, matches: Sequence[str], expand: Callable[[str], Iterable[str]], url_of: Callable[[str], str]
 ) -> list[InputDirectory]:
     """Return the directories that a glob searched. `expand` returns the directories that match a pattern."""
     parent, name = os.path.split(pattern.rstrip("/"))
-    fixed_prefix = parent
-    while glob.has_magic(fixed_prefix):
-        fixed_prefix = os.path.dirname(fixed_prefix)
+    fixed_prefix = _fixed_directory(parent)
 
     ancestors: set[str] = set()
     for path in (match.rstrip("/") for match in matches):
@@ -349,6 +361,18 @@ def _glob_directories(
         InputDirectory(url_of(path), pattern=name if path in searched else "", has_input=path in ancestors)
         for path in sorted(ancestors | searched)
     ]
+
+
+def _glob_levels(
+    pattern: str, expand: Callable[[str], Iterable[str]], url_of: Callable[[str], str]
+) -> Iterator[InputDirectory]:
+    """Yield the directories that a glob descends through. Only they show that a subdirectory is being replaced."""
+    level = os.path.dirname(pattern.rstrip("/"))
+    while glob.has_magic(level):
+        level, child = os.path.split(level)
+        around = os.path.join(level, child) if child == "**" else level
+        for path in expand(around) if glob.has_magic(around) else [around]:
+            yield InputDirectory(url_of(path), has_input=False, searched_for=child)
 
 
 def _is_visible_match(match: str, pattern: str, options: ListingOptions) -> bool:
@@ -506,12 +530,15 @@ def _list_remote(
         if glob.has_magic(tree.path) and not (tree.may_be_literal() and _is_literal(url)):
             roots = expand(tree.path)
             if not roots:
-                notes.note_empty(f"{shown}: nothing matches")
+                may_exist = not may_be_empty or _is_in_bucket(url) or exists(_fixed_directory(url))
+                notes.note_no_match(url, shown, has_directory=may_exist)
                 return [], notes
             for directory in _glob_directories(tree.path, [root["name"] for root in roots], expand_directories, str):
                 notes.directories.append(
                     msgspec.structs.replace(directory, url=url_of(directory.url), seen=tree.names(directory.url))
                 )
+            if scheme_of(url) in ("hdfs", "webhdfs"):
+                notes.directories += _glob_levels(tree.path, expand_directories, url_of)
         else:
             roots = [tree.root()]
 

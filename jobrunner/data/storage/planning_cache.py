@@ -1,7 +1,7 @@
 """A cache of listings, table snapshots and tests of a store's features, so that planning requests each only once.
 
-Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits never use
-this cache. Planning may fill it ahead of time, to prefetch results.
+Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits use this
+cache only for a fixed version. Planning may fill it ahead of time, to prefetch results.
 """
 
 from collections.abc import Callable, Hashable, Iterator

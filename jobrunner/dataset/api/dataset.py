@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial, reduce
 from operator import and_
-from os import PathLike
+from os import PathLike, fspath
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
 from msgspec.structs import replace
@@ -17,11 +17,12 @@ from jobrunner.connectors.delta.format import Delta
 from jobrunner.connectors.iceberg.format import Iceberg
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import output_format
 from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Compression, Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.dataset.api import results
 from jobrunner.dataset.api.spellings import DATASET_FIXES, GROUP_FIXES, join_advice, missing_attribute_error
 from jobrunner.dataset.api.windows import WindowColumns
@@ -1012,7 +1013,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
         return plan.to_job(output_format, **options)
 
     def _deferred_plan(
-        self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None, compression: str | None = None
+        self,
+        checks: Mapping[str, "Dataset[Any]"] | None,
+        min_rows: int | None,
+        compression: str | None = None,
+        single_file: bool = False,
     ) -> DeferredPlan:
         if min_rows is not None:
             _check_count("min_rows=", min_rows, minimum=0)
@@ -1028,7 +1033,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
                     )
             inputs = (root, *(check._node for check in checks.values()))
             root = nodes.CheckedNode(call_site("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
-        return DeferredPlan(root, min_rows=min_rows or 0, compression=compression)
+        return DeferredPlan(root, min_rows=min_rows or 0, compression=compression, is_single_file=single_file)
 
     # --- running the job ---------------------------------------------------------------------------------------------
 
@@ -1193,10 +1198,17 @@ class Dataset(NoPublicConstructor, Generic[T]):
         mode: OutputMode | None,
         options: WriteOptions,
         compression: str | None = None,
+        *,
+        single_file: bool = False,
     ) -> "JobResult":
+        if not isinstance(single_file, bool):
+            raise SpecError(f"single_file= must be True or False, not {single_file!r:.100}")
+        # Readers go by the name of the file, so neither may the setting compress "a.csv", nor "a.csv.gz" be plain.
+        if single_file and output_format(format).is_text:
+            compression = compression or compression_of(fspath(url)) or "none"
         if compression is not None:
             choice(*get_args(TextCompression)).parse("compression", compression)
-        plan = self._deferred_plan(options.pop("checks", None), options.pop("min_rows", None), compression)
+        plan = self._deferred_plan(options.pop("checks", None), options.pop("min_rows", None), compression, single_file)
         return self._runs.write(plan, url, format, mode, options)
 
     def write_parquet(
@@ -1208,6 +1220,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         schema: SchemaLike = None,
         compression: Compression = "snappy",
         max_file_bytes: int | None = None,
+        single_file: bool = False,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and write the rows as Parquet files.
@@ -1220,6 +1233,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             schema: The columns of the files. A row that does not fit fails the job. By default, the types of the rows.
             compression: "snappy", "zstd", "gzip", "lz4", "brotli" or "none".
             max_file_bytes: The size in bytes at which a task starts its next file.
+            single_file: Write one file at `url`, in the dataset's order and with no `_SUCCESS`, instead of a directory.
             **options: Where and how the job runs, and `checks`. See `RunOptions`.
 
         Returns:
@@ -1235,7 +1249,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         format = Parquet(
             partition_by=partition_by, schema=schema, compression=compression, max_file_bytes=max_file_bytes
         )
-        return self._write(url, format, mode, options)
+        return self._write(url, format, mode, options, single_file=single_file)
 
     def write_delta(
         self,
@@ -1391,6 +1405,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         partition_by: Sequence[str] = (),
         delimiter: str = ",",
         header: bool = True,
+        single_file: bool = False,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and write the rows as CSV files.
@@ -1403,6 +1418,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
             delimiter: The character between fields.
             header: Whether each file starts with the column names.
+            single_file: Write one file at `url`, in the dataset's order and with no `_SUCCESS`, instead of a directory.
             **options: Where and how the job runs, and `checks`. See `RunOptions`.
 
         Returns:
@@ -1416,7 +1432,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             >>> result = jr.from_items([{"n": 1}]).write_csv("numbers", mode="overwrite", compression="gzip")
         """
         format = Csv(partition_by=partition_by, delimiter=delimiter, header=None if header else False)
-        return self._write(url, format, mode, options, compression)
+        return self._write(url, format, mode, options, compression, single_file=single_file)
 
     def write_json(
         self,
@@ -1425,6 +1441,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         mode: FileMode = "error",
         compression: TextCompression | None = None,
         partition_by: Sequence[str] = (),
+        single_file: bool = False,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and write the rows as JSON Lines files.
@@ -1435,6 +1452,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
                 "overwrite_all" may drop partitions for which this job has no rows.
             compression: A codec such as "gzip" or "zstd", or "none". By default, the setting `output.compression`.
             partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
+            single_file: Write one file at `url`, in the dataset's order and with no `_SUCCESS`, instead of a directory.
             **options: Where and how the job runs, and `checks`. See `RunOptions`.
 
         Returns:
@@ -1447,7 +1465,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
         Examples:
             >>> result = jr.from_items([{"n": 1}]).write_json("numbers")
         """
-        return self._write(url, JsonLines(partition_by=partition_by), mode, options, compression)
+        return self._write(
+            url, JsonLines(partition_by=partition_by), mode, options, compression, single_file=single_file
+        )
 
     def write_text(
         self,
@@ -1455,6 +1475,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         *,
         mode: FileMode = "error",
         compression: TextCompression | None = None,
+        single_file: bool = False,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and write one line for each record: a string as it is, and a pair with a tab in between.
@@ -1464,6 +1485,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
                 "overwrite_all" may drop partitions for which this job has no rows.
             compression: "gzip", "zstd", "bz2", "deflate", "snappy" or "none". By default, `output.compression`.
+            single_file: Write one file at `url`, in the dataset's order and with no `_SUCCESS`, instead of a directory.
             **options: Where and how the job runs, and `checks`. See `RunOptions`.
 
         Returns:
@@ -1476,7 +1498,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         Examples:
             >>> result = jr.from_items(["first line", "second line"]).write_text("lines")
         """
-        return self._write(url, "text", mode, options, compression)
+        return self._write(url, "text", mode, options, compression, single_file=single_file)
 
 
 new_dataset = private_constructor(Dataset, Dataset._initialize)

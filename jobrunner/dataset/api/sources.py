@@ -155,6 +155,7 @@ def read_csv(
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
         on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
+            "replace" replaces a file's rows in the table, and needs `include_file_paths`.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -204,6 +205,7 @@ def read_json(
             stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
         on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
+            "replace" replaces a file's rows in the table, and needs `include_file_paths`.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -240,6 +242,7 @@ def read_parquet(
             "drop" truncates them to microseconds.
         incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
         on_changed: With `incremental`, "fail" refuses changed input, "skip" ignores it, and "load" takes it as new.
+            "replace" replaces a file's rows in the table, and needs `include_file_paths`.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.

@@ -9,6 +9,7 @@ import hashlib
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.loads.destination import checked_columns, extended_columns, resolve_for_destination
 from jobrunner.dataset.loads.existing_rows import refuse_missing_tables, without_missing_tables, without_skipping
+from jobrunner.dataset.loads.file_filters import filters_digest
 from jobrunner.dataset.loads.incremental import (
     failed_rows_return,
     new_key,
@@ -44,7 +46,7 @@ from jobrunner.dataset.loads.partition_filters import with_partition_filters
 from jobrunner.dataset.lowering.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.ambiguous_text import check_typed_output
-from jobrunner.dataset.plan.filter_digests import filter_digests
+from jobrunner.dataset.plan.filter_digests import bound_digests, filter_digests
 from jobrunner.dataset.plan.graph import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.plan.nodes import output_of, provenance_of, reads_of, whole_plan, with_reads
 from jobrunner.dataset.plan.schemas import ResolvedPlan, resolve, schemas_without_new_rows
@@ -54,7 +56,7 @@ from jobrunner.engine.graph.load import ChosenInput
 from jobrunner.engine.graph.stages import Description, JobGraph, Source, Stage, StageFunctions
 from jobrunner.lakehouse.commit.terms import LoadTerms
 from jobrunner.lakehouse.format.formats import LakehouseFormat
-from jobrunner.lakehouse.loads.load import TableLoad, load_of, new_input
+from jobrunner.lakehouse.loads.load import NewInput, TableLoad, load_of, new_input
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
@@ -81,9 +83,12 @@ class _UncompiledFunction(msgspec.Struct, frozen=True):
 class DeferredPlan:
     """A dataset's plan, as a job holds it until submission. `compiled` is the result for the latest submission."""
 
-    def __init__(self, root: Node, *, min_rows: int = 0, compression: str | None = None) -> None:
+    def __init__(
+        self, root: Node, *, min_rows: int = 0, compression: str | None = None, is_single_file: bool = False
+    ) -> None:
         self._root = root
         self._min_rows = min_rows
+        self._is_single_file = is_single_file
         self._settings = {"output.compression": compression} if compression else {}
         self.compiled: CompiledPlan | None = None
 
@@ -113,9 +118,14 @@ class DeferredPlan:
         if self._root is not output_of(self._root) and isinstance(format, LakehouseFormat):
             format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
-        description = Description(summary=summary(whole), filters=partial(filter_digests, self._root))
+        description = Description(
+            summary=summary(whole),
+            filters=partial(filter_digests, self._root),
+            bound_values=partial(bound_digests, self._root),
+        )
         graph = JobGraph(stages=tuple(stages), outputs=outputs, description=description, logical_plan=self)
-        return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
+        graph = replace(graph, min_rows=self._min_rows, is_single_file=self._is_single_file, settings=self._settings)
+        return job_from_graph(graph, **options)
 
     def _with_submitted_sources(self, graph: JobGraph) -> Node:
         sources = dict(zip(reads_of(self._root), graph.sources, strict=True))
@@ -164,9 +174,9 @@ class DeferredPlan:
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
         root = self._with_submitted_sources(graph)
 
-        # Only the directories of new files can rule them out, so without any, no other source need be opened.
-        new_files = (file for source in graph.sources if source.incremental for file in source.incremental.files)
-        schemas = schemas_without_new_rows(root, settings) if any(map(file_columns, new_files)) else {}
+        # Only the directories of files can rule them out, so without any, no other source need be opened.
+        directories = {read: _directory_columns(read.incremental) for read in reads_of(root) if read.incremental}
+        schemas = schemas_without_new_rows(root, settings) if any(directories.values()) else {}
         conditions = row_conditions(output_of(root), schemas)
         conditions_with_checks = {} if root is output_of(root) else row_conditions(root, schemas)
         reads = iter(reads_of(root))
@@ -180,6 +190,10 @@ class DeferredPlan:
             if source.is_for_checks:
                 return source
             source = with_partition_filters(source, conditions[node])
+            if input := new_input(source):
+                input = replace(input, filters=filters_digest(output_of(root), node, directories[node], schemas))
+                otherwise = _matching_files(node, input.loaded_otherwise(), conditions[node], settings)
+                source = replace(source, incremental=replace(input, filtered_otherwise=otherwise))
             return _with_matching_files(source, node, conditions[node], settings)
 
         return graph.with_sources(change)
@@ -211,8 +225,10 @@ class DeferredPlan:
             sink,
             format,
             parts=parts,
+            is_single_file=graph.is_single_file,
             counts_rows=bool(self._min_rows),
             table_columns=None if output is None else extended_columns(plan, output, format),
+            replacement=load.terms.replacement,
         )
         return replace(self.compiled.graph, load=replace(load, inferred_types=_types_to_record(plan)))
 
@@ -298,6 +314,12 @@ def _skipped_versions(node: Node) -> int:
     if skipped.relations:
         return int.from_bytes(os.urandom(8))
     return sum(table.version + 1 for table in skipped.latest_versions())
+
+
+def _directory_columns(input: NewInput) -> set[str]:
+    files = chain(input.files, *input.loaded.values())
+    by_directory = {(os.path.dirname(file.url), os.path.dirname(file.link)): file for file in files}
+    return {name for file in by_directory.values() for name in file_columns(file)}
 
 
 def _with_matching_files(source: Source, node: nodes.ReadNode, condition: Expression, settings: Settings) -> Source:

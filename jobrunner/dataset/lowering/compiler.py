@@ -59,7 +59,7 @@ from jobrunner.dataset.operators.records.columns import ChunksToOutput, JsonToOu
 from jobrunner.dataset.operators.records.known_types import UnmarkForBatches
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.plan.filter_digests import filter_digests
+from jobrunner.dataset.plan.filter_digests import bound_digests, filter_digests
 from jobrunner.dataset.plan.graph import CallSite, Node, OrderUse, is_limit, ordered_nodes, summary, topological
 from jobrunner.dataset.plan.inferred_types import non_inferred_columns
 from jobrunner.dataset.plan.nodes import joins_of, output_of
@@ -70,6 +70,7 @@ from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import Description, JobGraph
 from jobrunner.engine.shipping.loop_variables import check_calls, check_loop_variables, check_steps
+from jobrunner.lakehouse.commit.terms import Replacement
 from jobrunner.protocol.values import FIELDS_OUTPUT
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -106,8 +107,10 @@ def compile_plan(
     is_collected: bool = False,
     is_ordered: bool = False,
     parts: int | None = None,
+    is_single_file: bool = False,
     counts_rows: bool = False,
     table_columns: Mapping[str, pa.DataType] | None = None,
+    replacement: Replacement | None = None,
 ) -> CompiledPlan:
     """Optimize a plan, and return the stages that write its records. Raises SpecError.
 
@@ -119,22 +122,13 @@ def compile_plan(
     _check_variables(topological(plan.root))
     compiler = Compiler(
         msgspec.structs.replace(plan, needs_result=sink != "count", needs_fields=sink == "encoded"),
-        is_ordered=is_ordered or is_collected,
+        is_ordered=is_ordered or is_collected or is_single_file,
     )
     stages = compiler.stages
 
-    # Called even for a count, because it rejects conflicting column metadata.
-    result_schema = plan.result_schema()
-    schema = result_schema if sink == "rows" else None
-    # Some CSV columns stay text until they are written.
-    if schema is not None and plan.unparsed:
-        schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
-
     format = output_format(format)
     is_table = isinstance(format, TransactionalFormat)
-    # Tables store their own schema metadata.
-    if schema is not None and is_table:
-        schema = row_values.without_metadata(schema)
+    schema = _written_schema(plan, sink, is_table=is_table)
 
     rule = merge_rule_of(format)
     if rule is not None:
@@ -145,9 +139,8 @@ def compile_plan(
         rule = None
 
     if rule is None:
-        branches = _output_branches(
-            compiler, parts, in_one_task=is_collected or (is_ordered and _has_few_rows(compiler))
-        )
+        in_one_task = is_collected or (is_ordered and _has_few_rows(compiler))
+        branches = _single_branch(compiler) if is_single_file else _output_branches(compiler, parts, in_one_task)
     else:
         branches = compiler.final_branches(needs_order=False)
     branches = _with_row_policy(compiler.after_checks(branches), plan, format)
@@ -160,6 +153,10 @@ def compile_plan(
         if schema is not None:
             schema = rule.stored_schema(schema)
         branches = [add_merge_stages(stages, branches, rule, plan, format)]
+    if replacement is not None:
+        from jobrunner.dataset.lowering.merges import with_replacement  # Lazy, because it imports pyarrow.
+
+        branches = with_replacement(branches, replacement, plan)
 
     output = output_of(compiler.plan.root)
     infers_types = sink == "rows" and not (format.is_text or is_table) and format.row_schema() is None
@@ -185,6 +182,18 @@ def compile_plan(
     return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches, mark_depth)
 
 
+def _written_schema(plan: ResolvedPlan, sink: Sink, *, is_table: bool) -> pa.Schema | None:
+    # Called even for a count, because it rejects conflicting column metadata.
+    schema = plan.result_schema()
+    if schema is None or sink != "rows":
+        return None
+    # Some CSV columns stay text until they are written.
+    if plan.unparsed:
+        schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
+    # Tables store their own schema metadata.
+    return row_values.without_metadata(schema) if is_table else schema
+
+
 def _check_variables(all_nodes: Sequence[Node]) -> None:
     """Raise SpecError if a function would see the value that a variable has in a later round of a loop."""
     check_steps(node.bindings for node in all_nodes)
@@ -203,6 +212,7 @@ def _finished_graph(compiler: Compiler, sink: Sink, *, root: Node) -> JobGraph:
     description = Description(
         summary=summary(root),
         filters=partial(filter_digests, root),
+        bound_values=partial(bound_digests, root),
         operations=stages.operations(graph),
         uneven_calls=uneven_calls,
     )
@@ -233,7 +243,7 @@ def _has_few_rows(compiler: Compiler) -> bool:
     return not any(useful_tasks(plan, join, compiler.estimates) for join in joins_of(plan.root))
 
 
-def _output_branches(compiler: Compiler, parts: int | None, *, in_one_task: bool) -> Branches:
+def _output_branches(compiler: Compiler, parts: int | None, in_one_task: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output. See `Compiler.final_branches`."""
     # The estimate may read the footers of all files.
     is_small = parts is None and not in_one_task and compiler.estimates.is_small(output_of(compiler.plan.root))
@@ -247,6 +257,14 @@ def _output_branches(compiler: Compiler, parts: int | None, *, in_one_task: bool
             return branches
     # With `tasks=0`, the gathering stage has one task per reducer.
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
+
+
+def _single_branch(compiler: Compiler) -> Branches:
+    """Return a branch with one task, which gets all rows in order. Unlike with `parts=1`, a large sort is parallel."""
+    branches = compiler.final_branches(in_one_task=compiler.estimates.is_small(output_of(compiler.plan.root)))
+    if len(branches) == 1 and branches[0].has_one_task:
+        return branches
+    return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=1)]
 
 
 def _ended(branch: Branch, sink: Sink, format: OutputFormat, *, all_give_batches: bool, infers_types: bool) -> Branch:

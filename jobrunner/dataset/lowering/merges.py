@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from jobrunner.client.job import Input
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.outputs import OutputFormat
@@ -14,9 +15,11 @@ from jobrunner.dataset.lowering.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.operators.tables.columns import is_condition
 from jobrunner.dataset.operators.tables.keys import is_comparable
 from jobrunner.dataset.operators.tables.merging import ByMergeKey, Decide, NewBatches, NewRecords, Rewrite, Search
+from jobrunner.dataset.operators.tables.replacing import CheckPaths, CheckPathsOfBatches, DropPaths
 from jobrunner.dataset.plan.graph import CallSite, Node, selected_columns, topological
 from jobrunner.dataset.plan.nodes import ReadNode, UnionNode, output_of
 from jobrunner.dataset.plan.schemas import ResolvedPlan
+from jobrunner.lakehouse.commit.terms import Replacement
 from jobrunner.support.errors import SpecError
 
 
@@ -84,3 +87,20 @@ def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, needs_column_names
             raise SpecError(f"sequence_by= cannot use {name!r}: {NO_CATEGORY_ORDER}")
         if data_type.num_fields and not is_comparable(data_type):
             raise SpecError(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {data_type}")
+
+
+def with_replacement(branches: Sequence[Branch], replacement: Replacement, plan: ResolvedPlan) -> list[Branch]:
+    """Return the branches to write with `on_changed="replace"`: the new rows, and the rest of the replaced files."""
+    column = replacement.column
+    checked = [
+        branch.then(CheckPathsOfBatches(column) if branch.gives_batches else CheckPaths(column)) for branch in branches
+    ]
+    scan = replacement.scan
+    if scan is None:
+        return checked
+
+    call = CallSite("replace", f"on={column}", plan.root.call.place)
+    source = Input.from_items(scan.files)
+    # As a rescan, the stage does not count its items among the rows that the job has read.
+    files = Branch(source=source, read=ReadNode(call, (), source), is_rescan=True, useful_tasks=len(scan.files))
+    return [*checked, files.then(DropPaths(column, scan.encoded_schema, replacement.paths), call)]

@@ -177,6 +177,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
 
     summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
     filters: Callable[[], list[str]] = list  # Returns the digests of its filter expressions, for a `job_id`.
+    bound_values: Callable[[], list[str]] = list  # Likewise for the values that its filter functions bind.
     operations: Mapping[str, str] = {}  # For display, the operations that each stage serves.
     uneven_calls: Mapping[str, str] = {}  # See `SubmitJob`.
 
@@ -195,6 +196,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float = 0.0
     max_error_rate: float | None = None  # The job fails if a larger fraction of a function's calls fail.
     min_rows: int = 0  # The job fails if it has fewer rows to write.
+    is_single_file: bool = False  # The output is one file instead of a directory. Exactly one task must write.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
     files: Sequence[str | PathLike[str]] = ()
@@ -232,7 +234,9 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
             self,
             stages=built.stages,
             schemas=built.schemas,
-            description=replace(built.description, summary=self.description.summary, filters=self.description.filters),
+            description=replace(
+                self.description, operations=built.description.operations, uneven_calls=built.description.uneven_calls
+            ),
             load=built.load,
             logical_plan=None,
         )

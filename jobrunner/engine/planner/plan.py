@@ -277,7 +277,7 @@ class JobPlan(CommitPlan, frozen=True, omit_defaults=True):
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
     resume: ResumePlan | None = None  # None: the job keeps no finished work.
-    merge_files: bytes = b""  # For a merge into a table, the encoded list of the table's files.
+    merge_files: bytes = b""  # From the `OutputTarget`.
     listing: StoredListing | None = None
     own_split: TaskSplit | None = None  # With a `listing`: the split of the attempt that a slot is running.
     given_mappers: int | None = None  # The run's `mappers` option.

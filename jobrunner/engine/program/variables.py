@@ -6,11 +6,16 @@ A dataset asks this for each function that it is given, so the search is bounded
 import sys
 from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
+from datetime import date, time, timedelta
+from enum import Enum
 from functools import cached_property, partial
 from inspect import getattr_static
 from itertools import islice
-from types import FrameType, FunctionType, MethodType, ModuleType
+from numbers import Number
+from re import Pattern
+from types import CellType, FrameType, FunctionType, MethodType, ModuleType
 from typing import cast
+from uuid import UUID
 
 from jobrunner.engine.program.modules import is_installed, resolve_global
 from jobrunner.support.bytecode import (
@@ -27,6 +32,7 @@ _ITEMS_MAX = 100
 _OBJECTS_MAX = 1_000
 
 _SCALARS = (type(None), bool, int, float, str, bytes)
+_PLAIN = (*_SCALARS, Number, date, time, timedelta, UUID, range, Pattern)
 _HOOKS = ("setup", "close")  # The methods that jobrunner calls, besides the special ones.
 
 _ENVIRONMENT_READERS = frozenset({"environ", "getenv"})
@@ -74,6 +80,39 @@ def own_functions(value: object) -> list[FunctionType]:
         else:
             functions += _methods_of(candidate if isinstance(candidate, type) else type(candidate))
     return list(filter(_is_users, functions))
+
+
+def bound_values(function: object) -> Iterator[tuple[str, object]]:
+    """Yield the plain values in a function's defaults, closure or `partial`, each with a name for its place there."""
+    pending = [("", function)]
+    visited = dict[int, object]()  # It keeps the objects alive, so that their ids stay unique.
+    for place, value in pending:
+        if isinstance(value, Enum):
+            yield place, value.name
+        elif isinstance(value, _PLAIN):
+            yield place, value
+        elif id(value) not in visited:
+            # A function may refer to itself.
+            visited[id(value)] = value
+            pending += ((f"{place}/{name}", part) for name, part in _bound_parts(value))
+
+
+def _bound_parts(value: object) -> Iterator[tuple[object, object]]:
+    if isinstance(value, partial):
+        yield from enumerate([value.func, value.args, value.keywords])
+    elif isinstance(value, FunctionType) and _is_users(value):
+        yield from enumerate([value.__defaults__ or (), value.__kwdefaults__ or {}, value.__closure__ or ()])
+    elif isinstance(value, CellType):
+        # The cell may be empty.
+        with suppress(ValueError):
+            yield "", value.cell_contents
+    elif isinstance(value, dict):
+        yield from ((repr(key), item) for key, item in value.items() if isinstance(key, _PLAIN))
+    elif isinstance(value, tuple):
+        yield from enumerate(value)
+    elif isinstance(value, list | set | frozenset):
+        # A list may come from a set, whose order differs between processes.
+        yield from (("", item) for item in value)
 
 
 def _methods_of(cls: type) -> Iterator[FunctionType]:

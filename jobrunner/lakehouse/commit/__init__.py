@@ -17,10 +17,9 @@ directory.py    the file operations, on a local disk or an object store
 protection.py   the mode, group and ACL of new data files
 merges.py       the files that a merge searches, and its conflicts with other writers
 terms.py        what a load asks of its commit
+destination.py  what the submitter of an incremental load asks of its table
+trials.py       the mark of a table that a trial run has created
 new_keys.py     the conflicts of an append after `skip_existing`
-compaction.py   `compact`
 discovery.py    the table that a URL names
-maintenance.py  `recover` and `gc`
-reading.py      `open_output`
-verification.py `verify`
+compaction.py, maintenance.py, reading.py, verification.py   `compact`; `recover` and `gc`; `open_output`; `verify`
 """

@@ -36,13 +36,15 @@ from jobrunner.data.formats.registry import load_format, require_extras
 from jobrunner.data.storage.capabilities import probe_create
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.lakehouse.commit.destination import Destination, TableDestination
 from jobrunner.lakehouse.commit.directory import open_directory
 from jobrunner.lakehouse.commit.discovery import find_table, find_table_by_log, has_job_files, location_of
 from jobrunner.lakehouse.commit.maintenance import TableLocation
-from jobrunner.lakehouse.commit.merges import plan_merge
+from jobrunner.lakehouse.commit.merges import plan_merge, plan_replacement
 from jobrunner.lakehouse.commit.protocol import COMMITS, TableJob, check_creatable
 from jobrunner.lakehouse.commit.reading import open_table_output
 from jobrunner.lakehouse.commit.terms import terms_of
+from jobrunner.lakehouse.commit.trials import refuse_trial_rows
 from jobrunner.lakehouse.commit.verification import verify_table
 from jobrunner.lakehouse.format.formats import (
     InputTable,
@@ -104,6 +106,10 @@ class LakehouseCommitter(OutputCommitter):
         return ExistingColumns(types, can_grow=format.schema is None and (not types or format.schema_mode == "merge"))
 
     @classmethod
+    def open_destination(cls, request: OutputRequest) -> Destination:
+        return TableDestination(request.format.open_sink().address(request.url))
+
+    @classmethod
     def is_own_input(cls, request: OutputRequest) -> bool:
         address = request.format.open_sink().address(request.url)
         is_read = InputTable(address) in request.input.tables or cls.locate(request) in _input_locations(request)
@@ -143,6 +149,7 @@ class LakehouseCommitter(OutputCommitter):
             layout = None
             if snapshot:
                 layout = snapshot.layout(format.mode)
+                refuse_trial_rows(snapshot, mode, address)
             overwrites_input = format.mode in OVERWRITE_MODES and location in _input_locations(request)
 
         version = snapshot.version if snapshot else None
@@ -175,6 +182,9 @@ class LakehouseCommitter(OutputCommitter):
             _check_location(address, location, request, is_new=snapshot is None)
             if rule is not None and not request.is_trial:
                 target, merge_files = plan_merge(target, rule, snapshot)
+            if terms.replacement is not None:
+                target = plan_replacement(target, terms.replacement, snapshot)
+                merge_files = terms.replacement.for_tasks()
 
         output = LakehouseOutput(target, hints_of(format).checked_columns)
         return OutputTarget(location, "table", format=output, merge_files=merge_files, table_version=version)

@@ -78,13 +78,17 @@ class Fingerprint(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     head: int  # A checksum of the first bytes, by which the file can be found after it has grown.
 
 
-class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class FileVersion(
+    msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
+):
     bytes: int
     mtime_ns: int
     etag: str
     links: tuple[str, ...] = ()  # The unresolved paths that lead to the file through symbolic links.
     fingerprint: Fingerprint | None = None
     generation: int = 0  # That of the segment that first held this entry.
+    filters: str = ""  # The digests of the filters under which it was loaded, with spaces between, or "" if unknown.
+    loaded_as: str = ""  # Set if its rows were not loaded under its present path, as after a move.
 
     def has_time(self, mtime_ns: int) -> bool:
         """Return whether a renamed or compressed file could have this time. bzip2 and tar keep only whole seconds."""
@@ -163,7 +167,7 @@ def _decode_blocks(blocks: Iterable[bytes]) -> FileEntries:
     return entries
 
 
-class LoadedFiles(msgspec.Struct, frozen=True):
+class LoadedFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of a record."""
 
     segment: int | None = None  # The number of the newest segment, or None if nothing has been loaded.
@@ -178,6 +182,25 @@ class LoadedFiles(msgspec.Struct, frozen=True):
 
     def entries(self) -> FileEntries:
         return _decode_blocks(self.blocks)
+
+    def after(self, new_files: NewFiles) -> "LoadedFiles":
+        """Return the whole record with one more load, for an output that stores it in one piece."""
+        generation = self.loads + 1
+        return LoadedFiles(
+            segment=_segment_number(generation),
+            blocks=list(_encode_blocks({**self.entries(), **_entries_of(new_files, generation)})),
+            tables={**self.tables, **_end_positions(new_files)},
+            types=_merged_types(self.types, new_files.types),
+        )
+
+
+def _entries_of(new_files: NewFiles, generation: int) -> FileEntries:
+    entries = _decode_blocks(new_files.blocks).items()
+    return {key: version and msgspec.structs.replace(version, generation=generation) for key, version in entries}
+
+
+def _end_positions(new_files: NewFiles) -> dict[str, TablePosition]:
+    return {table_id: end for table_id, (_, end) in new_files.tables.items()}
 
 
 def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> LoadedFiles:
@@ -215,17 +238,24 @@ def _damaged_record_error(address: TableAddress, error: _DamagedRecordError) -> 
     )
 
 
+def newest_segment(snapshot: TableSnapshot | None) -> int | None:
+    return snapshot.version_of(_SEGMENT_NUMBER_NAME) if snapshot else None
+
+
 def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapshot: TableSnapshot | None) -> None:
     """Raise SpecError if another job has loaded one of the files since this job was planned."""
     if new_files is None or snapshot is None or target.mode == "overwrite":
         return
-    address = target.address
-    segment = snapshot.version_of(_SEGMENT_NUMBER_NAME)
-    if segment == new_files.base:
+    if newest_segment(snapshot) != new_files.base:
+        check_still_new(new_files, read_loaded_files(target.address, snapshot), target.address)
+
+
+def check_still_new(new_files: NewFiles, loaded: LoadedFiles, address: object) -> None:
+    """Like `check_not_loaded`, for the present record of the table at `address`."""
+    if loaded.segment == new_files.base:
         return
-    if segment is None:
+    if loaded.segment is None:
         raise SpecError(f"{address} lost its record of loaded files while the job was running")
-    loaded = read_loaded_files(address, snapshot)
     for table_id, (start, end) in new_files.tables.items():
         if loaded.tables.get(table_id) != start:
             raise _concurrent_load_error(f"rows of {shown_url(end.names[0])}", address)
@@ -258,7 +288,7 @@ def _conflicts(planned: FileEntries, recorded: FileEntries, *, base: int | None)
                 yield key
 
 
-def _concurrent_load_error(source: str, address: TableAddress) -> SpecError:
+def _concurrent_load_error(source: str, address: object) -> SpecError:
     return SpecError(f"another job loaded {source} into {address} while this one was running: run the job again")
 
 
@@ -275,7 +305,7 @@ def write_segment(
     older = list[_SegmentLink]()
     blocks = list[bytes]()
     files = new_files.count
-    tables = {table_id: end for table_id, (_, end) in new_files.tables.items()}
+    tables = _end_positions(new_files)
     types = new_files.types
 
     record = snapshot and _RecordFiles(snapshot)
@@ -293,17 +323,13 @@ def write_segment(
             blocks = absorbed.blocks + blocks
             files += absorbed.files
 
-    added = {
-        key: version and msgspec.structs.replace(version, generation=generation)
-        for key, version in _decode_blocks(new_files.blocks).items()
-    }
-    blocks += _encode_blocks(added)
+    blocks += _encode_blocks(_entries_of(new_files, generation))
 
     # One block for each small load would be slow to read.
     if files <= _BLOCK_FILES:
         blocks = list(_encode_blocks(_decode_blocks(blocks)))
 
-    number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
+    number = _segment_number(generation)
     base = snapshot.version if snapshot else -1
     segment = _Segment(
         number=number, files=files, blocks=blocks, older=older, tables=tables, commit=(job, base), types=types
@@ -343,6 +369,10 @@ def _record_id_of(job: JobId) -> int:
     """Return the id of the record that a job starts if the table has none."""
     # 7 bytes fit in a signed 64-bit version.
     return int.from_bytes(hashlib.sha256(job.encode()).digest()[:7])
+
+
+def _segment_number(generation: int) -> int:
+    return generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
 
 
 def _generation_of(segment: int) -> int:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.storage.urls import shown_url
+from jobrunner.lakehouse.commit.terms import Replacement
 from jobrunner.lakehouse.format.formats import load_snapshot
 from jobrunner.lakehouse.format.table import Footprint, LakehouseTarget, TableSnapshot, as_parquet, table_errors
 from jobrunner.support.errors import CorruptData, SpecError
@@ -42,6 +43,16 @@ def plan_merge(
     files.scan.check_decodable()
     _check_columns(target, rule, files.scan.schema)
     return replace(target, merge=rule, merged_version=snapshot.version), msgspec.msgpack.encode(files)
+
+
+def plan_replacement(
+    target: LakehouseTarget, replacement: Replacement, snapshot: TableSnapshot | None
+) -> LakehouseTarget:
+    """Return the target of an append with `on_changed="replace"`. If it deletes rows, it commits as a merge."""
+    if replacement.scan is None or snapshot is None:
+        return target
+    snapshot.layout("merge")  # Refuses a table whose files must not be rewritten.
+    return replace(target, mode="merge", merge=MergeRule((replacement.column,)), merged_version=replacement.version)
 
 
 def _check_row_schema(target: LakehouseTarget, rule: MergeRule) -> None:

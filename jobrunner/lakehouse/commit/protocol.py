@@ -46,14 +46,20 @@ from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.permissions import make_output_directories, write_output_file
-from jobrunner.data.storage.planning_cache import clear_planning_cache
+from jobrunner.data.storage.planning_cache import clear_planning_cache, planning_cache_scope
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.data.storage.urls import is_object_store, shown_url
 from jobrunner.lakehouse.commit.directory import STAGING, TableDirectory
-from jobrunner.lakehouse.commit.keys import check_key, key_versions
-from jobrunner.lakehouse.commit.loaded_files import check_not_loaded, delete_unused_segments, write_segment
+from jobrunner.lakehouse.commit.keys import check_key, key_number, key_versions
+from jobrunner.lakehouse.commit.loaded_files import (
+    check_not_loaded,
+    delete_unused_segments,
+    newest_segment,
+    write_segment,
+)
 from jobrunner.lakehouse.commit.merges import check_merge, combine_footprints
 from jobrunner.lakehouse.commit.new_keys import check_keys_are_new
+from jobrunner.lakehouse.commit.trials import TRIAL, refuse_trial_rows
 from jobrunner.lakehouse.format.formats import open_table
 from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
 from jobrunner.lakehouse.format.table import (
@@ -90,6 +96,7 @@ BAD_RECORDS_ROOT = f"{ROOT}/table/bad_records"
 
 # A job gives up after this many conflicts with other writers.
 _CONFLICTS_MAX = 200
+_QUICK_TRIES_MAX = 50  # Up to this many lost races count as one conflict, if the table need not be loaded again.
 
 _BACKOFF = Backoff(first_s=0.02, max_s=2.0)
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
@@ -260,26 +267,40 @@ class TableJob:
                 prefetched = read_files()
         new_version = None
 
+        # A merge loads the version that it has searched only once.
+        @planning_cache_scope()
         def commit(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             nonlocal new_version, prefetched
             failpoint("table.publish.loaded")
 
-            # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous race
-            # may have committed the same key, loaded the same input files or changed the schema.
             _, (layout, files), footprint = prefetched or read_files()
             prefetched = None
-            check_key(record.key, snapshot, self.address)
-            new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
-            check_not_loaded(target, record.new_files, snapshot)
-            check_keys_are_new(target, layout, files, snapshot)
-
             table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
             write_record = partial(self.directory.put_new, self.record_path, msgspec.json.encode(table_record))
-            # An abort deletes unused segments only if COMMIT.json exists.
-            if record.new_files is not None:
-                write_record()
-            versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
-            change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
+            segments = dict[int | None, dict[str, int]]()  # The versions that activate each, by its predecessor.
+
+            def change_on(snapshot: TableSnapshot | None) -> TableChange:
+                # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous
+                # race may have committed the same key, loaded the same input files or changed the schema.
+                check_key(record.key, snapshot, self.address)
+                new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
+                check_not_loaded(target, record.new_files, snapshot)
+                check_keys_are_new(target, layout, files, snapshot)
+
+                versions = key_versions(self.job, record.key)
+                if record.limit:
+                    versions[TRIAL] = key_number(self.job)
+                if record.new_files is not None:
+                    if (newest := newest_segment(snapshot)) not in segments:
+                        # An abort deletes unused segments only if COMMIT.json exists.
+                        write_record()
+                        replaces = target.mode == "overwrite"
+                        url = self.directory.url
+                        segments[newest] = write_segment(url, snapshot, self.job, record.new_files, replaces=replaces)
+                    versions |= segments[newest]
+                return TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
+
+            change = change_on(snapshot)
 
             # Announce the transaction, and only then check the gate again. An abort does the reverse: it deletes the
             # gate and then reads the announcements. So either this publisher stops here, or the abort commits a fence.
@@ -290,7 +311,7 @@ class TableJob:
                 if snapshot is None:
                     new_version = open_table(self.address).create(mark, layout, self.directory.url, change)
                 else:
-                    new_version = snapshot.commit(mark, change)
+                    new_version = _commit_among_writers(snapshot, mark, change, change_on)
             failpoint("table.publish.after")
 
         if self.transact(commit, JobOutcome.COMMITTED, loading) == JobOutcome.ABORTED:
@@ -301,15 +322,6 @@ class TableJob:
         self._write_manifest(manifest, new_version)
         return None if new_version is None else commit_of(manifest, self.directory.url, new_version)
 
-    def _write_loaded_files(
-        self, target: LakehouseTarget, record: CommitRecord, snapshot: TableSnapshot | None
-    ) -> dict[str, int]:
-        """Write a segment that lists the job's incremental input. Return the table metadata that activates it."""
-        if record.new_files is None:
-            return {}
-        replaces = target.mode == "overwrite"
-        return write_segment(self.directory.url, snapshot, self.job, record.new_files, replaces=replaces)
-
     @contextlib.contextmanager
     def _open_transaction(self, transaction: uuid.UUID, write_record: Callable[[], None]) -> Iterator[None]:
         """Record the transaction as open. If the block raises, record the state that the error implies."""
@@ -319,7 +331,7 @@ class TableJob:
         try:
             yield
         except CommitRefused, SpecError:
-            # No request was sent.
+            # No request was sent, or other writers have taken the versions that the requests were for.
             self.directory.delete(path)
             raise
         except Exception as error:
@@ -511,12 +523,13 @@ class TableJob:
             self._record_state(mark.transaction, TransactionState.ENDED)
             failpoint("table.abort.before")
             table = open_table(self.address)
+            nothing = TableChange("append", [])
             try:
                 # Only an existing table can stop a publisher that is about to create it.
                 if snapshot is None:
-                    table.create(mark, stored.layout, self.directory.url, TableChange("append", []))
+                    table.create(mark, stored.layout, self.directory.url, nothing)
                 else:
-                    snapshot.commit(mark, TableChange("append", []))
+                    _commit_among_writers(snapshot, mark, nothing, lambda snapshot: nothing)
             except Exception as error:
                 # Retries would only delay the job's failure.
                 if table.state_after(error) == TransactionState.REJECTED:
@@ -652,6 +665,26 @@ class TableJob:
         return snapshot, snapshot.outcome(self.job)
 
 
+def _commit_among_writers(
+    snapshot: TableSnapshot, mark: JobMark, change: TableChange, change_on: Callable[[TableSnapshot], TableChange]
+) -> int:
+    """Commit, and after a lost race try the next version at once. `change_on` checks a version for conflicts.
+
+    The transaction stays announced meanwhile, so an abort commits a fence, which is then among the winners.
+    """
+    for _ in range(_QUICK_TRIES_MAX):
+        try:
+            return snapshot.commit(mark, change)
+        except Exception as error:
+            # A new layout may take two versions, so a later one does not prove that the second request has failed.
+            latest = snapshot.after_lost_race(error) if change.new_layout is None else None
+            if latest is None or latest.outcome(mark.job):
+                raise
+        snapshot = latest
+        change = change_on(latest)
+    return snapshot.commit(mark, change)
+
+
 def _version_of(snapshot: TableSnapshot | None) -> int | None:
     return snapshot.version if snapshot else None
 
@@ -684,6 +717,9 @@ def check_table(
         return None
     if target.mode == "error" and not snapshot.is_placeholder():
         raise SpecError(f"{address} was created while the job ran, and the mode is error")
+    # The submitter has checked a table that existed then.
+    if not written.table_id:
+        refuse_trial_rows(snapshot, target.mode, address)
     current = snapshot.layout(target.mode)
     if snapshot.location != location or written.table_id not in ("", current.table_id):
         raise SpecError(f"{address} was replaced or moved while the job ran")

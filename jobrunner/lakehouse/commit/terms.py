@@ -1,15 +1,33 @@
 """What a load asks of its commit. The committers of tables and of databases share it."""
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.commit.committer import OutputRequest
 from jobrunner.support.errors import SpecError
 
+if TYPE_CHECKING:
+    from jobrunner.lakehouse.format.scan import SnapshotScan
+
+
+class Replacement(msgspec.Struct, frozen=True):
+    """The work of `on_changed="replace"`: to delete the rows that have one of the paths."""
+
+    column: str
+    paths: tuple[str, ...]  # Those of all files that the job reads.
+    scan: "SnapshotScan | None" = None  # The data files that may hold such rows, if there are any.
+    version: int | None = None  # The version of the table that has those files.
+
+    def for_tasks(self) -> bytes:
+        """Encode the paths for the plan. In an operator, a further file would stop `resume` from reusing any task."""
+        return msgspec.msgpack.encode(self.paths)
+
 
 class LoadTerms(msgspec.Struct, frozen=True):
     new_key: tuple[str, ...] = ()  # Columns in which no appended row may equal a row that the table has by then.
+    replacement: Replacement | None = None
 
 
 def terms_of(request: OutputRequest) -> LoadTerms:

@@ -89,6 +89,11 @@ def _overlaps(interval: Interval, others: Sequence[Interval]) -> bool:
     return first < len(others) and others[first][0] <= high
 
 
+def ranges_of_texts(column: str, texts: Iterable[str]) -> KeyRanges:
+    bounds = (ordered_bytes(text.encode()) for text in texts)
+    return union_of_ranges(None, {column: [(bound, bound) for bound in bounds]})
+
+
 def union_of_ranges(ranges: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
     """Return ranges that cover both `ranges` and `other`. The two must have the same columns."""
     earlier = ranges or {}

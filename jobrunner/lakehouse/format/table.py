@@ -291,6 +291,13 @@ class TableSnapshot(ABC):
         delete nothing. After any exception other than SpecError, the commit may have happened, or may happen later.
         """
 
+    def after_lost_race(self, error: Exception) -> TableSnapshot | None:
+        """Return the latest version, if `commit` has raised `error` because another writer took the next one.
+
+        Return None unless that is faster than loading the table. No request of that commit may take effect any more.
+        """
+        return None
+
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:  # noqa: B027 - optional
         """Delete the metadata files of a job's transactions, if this version proves that they can never apply."""
 

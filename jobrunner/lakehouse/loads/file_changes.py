@@ -13,7 +13,8 @@ decides:
 5. It is changed if it is a numbered log with the time and the content of another file of that log.
 6. It is changed if a producer has rewritten its directory: a partition, or a directory with `_SUCCESS`, in which no
    loaded file is left.
-7. Otherwise, it is new.
+7. It is changed if it has the content of a file beside it, and is named like its copy, as in `orders (1).csv`.
+8. Otherwise, it is new.
 
 The first three rules record the loaded file under its new path, so another file at its old path can count as new.
 
@@ -28,6 +29,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from operator import attrgetter
+
+from msgspec.structs import replace
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, exists, map_urls, stat_input
@@ -49,6 +52,8 @@ _HEADER_BYTES_MAX = 1 << 20
 
 _COMPRESSION_SUFFIXES = (*CODECS_BY_EXTENSION, ".zip")
 _NUMBERED_LOG = re.compile(r"(?P<log>.+)\.(?P<number>[0-9]{1,4})(\.log)?")
+# What browsers and file managers add to a name, before its extensions.
+_COPY_SUFFIX = re.compile(r"( \([0-9]+\)| copy( [0-9]+)?| - Copy)+(?=(\.[^/]*)?$)")
 _RETIRED = "#retired-"  # Separates the last path of a retired log from its time.
 
 
@@ -60,6 +65,7 @@ class FileChanges:
     Attributes:
         new: The files that have not been loaded.
         changed: For each file that may repeat loaded rows, the reason.
+        rewritten: The changed files in directories that have lost other files in a rewrite.
         links: For each canonical path, the paths with symbolic links that lead to it.
     """
 
@@ -81,6 +87,7 @@ class FileChanges:
         self._absent = {key: version for key, version in entries.items() if version and _RETIRED in key}
         self.new = dict(self._files)
         self.changed = dict[str, str]()
+        self.rewritten = set[str]()
 
         self._find_unchanged()
         if self.new and self._absent:
@@ -91,12 +98,23 @@ class FileChanges:
             self._follow_rotations()
         self._find_reused_names()
         self._find_second_names()
-        if self.new and self._absent:
+        if (self.new or self.changed) and self._absent:
             self._find_rewritten_directories()
             self._warn_of_relinked_paths()
+        self._find_named_copies()
 
-    def entries_to_record(self, files: Sequence[InputFile]) -> FileEntries:
-        """Return the changes that a job makes to the record if it loads `files`."""
+    def recorded(self, key: str) -> FileVersion | None:
+        """Return the loaded file at a path, after the moves that were found."""
+        return self._updates.get(key, self._entries.get(key))
+
+    def moved_paths(self) -> set[str]:
+        """Return the paths that a loaded file has left, or has moved to. Their rows may be those of another file."""
+        entries = self._entries | self._updates
+        moved = {key: version for key, version in entries.items() if version is None or version.loaded_as}
+        return {*moved, *(version.loaded_as for version in moved.values() if version)}
+
+    def entries_to_record(self, files: Sequence[InputFile], filters: Mapping[str, str]) -> FileEntries:
+        """Return the changes that a job makes to the record if it loads `files`. `filters` are given by key."""
         links = {file_key(file.url): set[str]() for file in files}
         for file in files:
             # A filter may have ruled out the partitions of other links.
@@ -106,7 +124,12 @@ class FileChanges:
             )
 
         self._read_fingerprints(list(links))
-        entries = self._updates | {key: self._version_of(key, paths) for key, paths in links.items()}
+        entries = dict(self._updates)
+        for key, digests in filters.items():
+            earlier = self.recorded(key)
+            version = self._version_of(key, links[key]) if key in links else earlier
+            assert version is not None
+            entries[key] = replace(version, filters=digests, loaded_as=earlier.loaded_as if earlier else "")
         for lost in _numbered_logs(entries.keys() & self._absent.keys()).values():
             entries |= {f"{key}{_RETIRED}{self._absent[key].mtime_ns}": self._absent[key] for key in lost}
         return entries
@@ -234,7 +257,7 @@ class FileChanges:
         for key, file in list(self.new.items()):
             plain_name = _without_compression(key)
             for name in (key, plain_name, *(plain_name + suffix for suffix in _COMPRESSION_SUFFIXES)):
-                version = self._updates.get(name, self._entries.get(name))
+                version = self.recorded(name)
                 if version and version.bytes:
                     self._mark_changed(key, version.change_in(file) if name == key else f"it may be a copy of {name}")
                     break
@@ -267,6 +290,26 @@ class FileChanges:
                 for time_ns in times:
                     names[time_ns].setdefault(self._content(key).fingerprint, key)
 
+    def _find_named_copies(self) -> None:
+        copies = sorted(filter(_COPY_SUFFIX.search, self.new))
+        if not copies:
+            return
+
+        namesakes = defaultdict[str, list[str]](list)
+        for key in sorted({*self._entries, *self._files}):
+            namesakes[_COPY_SUFFIX.sub("", key)].append(key)
+
+        def fingerprints_of(key: str) -> set[Fingerprint | None]:
+            loaded = self.recorded(key)
+            delivered = self._content(key).fingerprint if key in self.new or key in self.changed else None
+            return {loaded.fingerprint if loaded else None, delivered}
+
+        for key in filter(self._has_rows, copies):
+            own = self._content(key).fingerprint
+            others = (other for other in namesakes[_COPY_SUFFIX.sub("", key)] if other != key)
+            if own and (original := next((other for other in others if own in fingerprints_of(other)), None)):
+                self._mark_changed(key, f"it is a copy of {original}, so delete it")
+
     def _find_rewritten_directories(self) -> None:
         @cache
         def is_written_whole(directory: str) -> bool:
@@ -277,7 +320,7 @@ class FileChanges:
             inner = (path for path in parents(key) if path in self._directories or path == os.path.dirname(key))
             return next(filter(is_written_whole, inner), None)
 
-        new_files = _by_directory(key for key in self.new if not is_http(key))
+        new_files = _by_directory(key for key in (*self.new, *self.changed) if not is_http(key))
         absent = _by_directory(key for key, version in self._absent.items() if version.bytes)
 
         # A compacted file may start with a loaded one, so a file that seems to have grown does not rule out a rewrite.
@@ -294,6 +337,8 @@ class FileChanges:
             if directory in map(dataset_of, keys + origins) and all(map(self._has_left, origins)):
                 for key in filter(self.new.__contains__, keys):
                     self._mark_changed(key, f"{directory} was rewritten: all its loaded files have gone")
+                if not all(map(self._files.__contains__, origins)):
+                    self.rewritten.update(keys)
 
     def _warn_of_relinked_paths(self) -> None:
         by_path = {path: key for key in self.new if is_local(key) for path in (key, *self.links.get(key, ()))}
@@ -312,11 +357,14 @@ class FileChanges:
         self.changed[key] = reason
 
     def _move(self, origin: str, *, to: str, version: FileVersion) -> None:
-        del self._absent[origin]
+        earlier = self._absent.pop(origin)
         self._moves[origin] = to
         if to != origin:
             self._updates.setdefault(origin, None)
-            self._updates[to] = version
+            loaded_as = earlier.loaded_as or origin
+            self._updates[to] = replace(
+                version, filters=earlier.filters, loaded_as=loaded_as if loaded_as != to else ""
+            )
 
     def _may_have_moved(self, origin: str, *, to: str) -> bool:
         version = self._absent[origin]

@@ -9,45 +9,41 @@ table's list of loaded files. It is stored in files called *segments*, and is ch
 
 import logging
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
 from itertools import combinations
-from typing import cast
+from typing import Protocol, cast
 
 import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.input_check import check_directories
+from jobrunner.client.submission.output_choice import choose_output
 from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.client.submission.repeats import locate_output
+from jobrunner.commit.committer import OutputRequest
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.formats.inputs import FileInputFormat, FileSource, unwrapped
+from jobrunner.data.formats.outputs import DatabaseFormat, TransactionalFormat
 from jobrunner.data.formats.source_kinds import listing_options
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.globs import ListingOptions
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
-from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory
+from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory, shown_url
 from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.lakehouse.commit.directory import open_directory
-from jobrunner.lakehouse.commit.discovery import location_of
+from jobrunner.lakehouse.commit.destination import Destination
 from jobrunner.lakehouse.commit.loaded_files import (
     FileEntries,
     LoadedFiles,
-    delete_unused_segments,
     encode_files,
     file_key,
-    read_loaded_files,
-    renew_record,
-    update_record,
 )
-from jobrunner.lakehouse.commit.protocol import TableJob
-from jobrunner.lakehouse.format.formats import LakehouseFormat, planned_snapshot
 from jobrunner.lakehouse.format.parquet_sink import ParquetTableSink
 from jobrunner.lakehouse.format.parquet_source import ParquetTableSource
-from jobrunner.lakehouse.format.table import JobOutcome, TableAddress, TableSnapshot, as_parquet, table_errors
+from jobrunner.lakehouse.loads.corrections import Corrections, refuse_unreadable, replaced_column
 from jobrunner.lakehouse.loads.file_changes import SHOWN_FILES_MAX, FileChanges, parents
 from jobrunner.lakehouse.loads.load import NewInput, checked_load, new_input, per_run_error, rules_of
 from jobrunner.lakehouse.loads.source_tables import find_increments, positions_to_record
@@ -57,13 +53,15 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import text_of
-from jobrunner.support.spec.plan_values import NewFiles
+from jobrunner.support.spec.plan_values import InputFile, NewFiles
 from jobrunner.support.spelling import option
 
 logger = logging.getLogger(__name__)
 
 _SUPPORTED_MODES = ("append", "merge", "overwrite")
+_READS_CHANGED = ("load", "replace")
 _CHOICES = (
+    'on_changed="replace" replaces the rows of a corrected file, if they were loaded with include_file_paths=; '
     'on_changed="skip" (--on-changed skip) ignores changed input, and so loses any new rows in it; on_changed="load" '
     "takes it as new, and so doubles the rows that were loaded before, unless the load merges by key; one run with "
     'mode="overwrite" rebuilds the table, and so loses the rows of deleted files and of other jobs; if a file is '
@@ -71,6 +69,12 @@ _CHOICES = (
 )
 _RELOAD = 'to load them again, run this job once with mode="overwrite", which drops the rows of deleted input files'
 _WILDCARD = re.compile(r"[*?\[]")
+
+
+class _KeepsRecord(Protocol):
+    """The committer of a table or of a database."""
+
+    def open_destination(self, request: OutputRequest) -> Destination: ...
 
 
 class _ListingArguments(msgspec.Struct, frozen=True):
@@ -98,13 +102,13 @@ class _ListingArguments(msgspec.Struct, frozen=True):
 def _check_request(request: JobRequest) -> None:
     """Raise SpecError unless the run can record the files of its incremental sources. Does no I/O."""
     format = request.graph.output_format
-    if not isinstance(format.open_sink(), ParquetTableSink):
+    if not isinstance(format, DatabaseFormat) and not isinstance(format.open_sink(), ParquetTableSink):
         raise SpecError(
-            f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
-            f"loaded; for a database, read all rows and write them with {option('mode', 'merge')}"
+            f"{option('incremental', True)} needs a Delta or Iceberg table or a database as the output, to record what "
+            "it has loaded"
         )
 
-    assert isinstance(format, LakehouseFormat)
+    assert isinstance(format, TransactionalFormat)
     if format.mode not in _SUPPORTED_MODES:
         raise SpecError(
             f"{option('incremental', True)} needs the mode append or merge, or overwrite to start again, not "
@@ -125,10 +129,10 @@ def _check_request(request: JobRequest) -> None:
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
         if isinstance(opened, ParquetTableSource) and opened.pinned_version is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
-        if isinstance(opened, ParquetTableSource) and source.incremental.on_changed == "load":
+        if isinstance(opened, ParquetTableSource) and source.incremental.on_changed in _READS_CHANGED:
             raise SpecError(
-                f"{option('on_changed', 'load')} is only for files; to load a changed table again, run this job once "
-                'with mode="overwrite"'
+                f"{option('on_changed', source.incremental.on_changed)} is only for files; to load a changed table "
+                'again, run this job once with mode="overwrite"'
             )
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
@@ -156,40 +160,32 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobGraph:
     Raises IdleRun (nothing to do) if none is new, and SpecError if a loaded file has changed or the record is damaged.
     """
     _check_request(request)
+    column = replaced_column(request)
     graph = request.graph
-    format = graph.output_format
-    assert isinstance(format, LakehouseFormat)
-    address = format.open_sink().address(request.output)
+    is_overwrite = request.mode == "overwrite"
 
     file_sources = [
         source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)
     ]
     listings = _list_together(map(_ListingArguments.of, file_sources), settings)
 
-    with table_errors("write to", address):
-        snapshot = planned_snapshot(address)
-    loaded = LoadedFiles()
-    if format.mode != "overwrite":
-        loaded = read_loaded_files(address, snapshot)
-    if snapshot and loaded.segment is not None:
-        renew_record(snapshot)
-    with table_errors("read", address):
-        if snapshot and loaded.commit and as_parquet(snapshot).was_rolled_back(*loaded.commit):
-            _refuse_restored(graph, address)
+    committer, output_request = choose_output(request, settings)
+    table = cast(_KeepsRecord, committer).open_destination(output_request)
+    loaded = LoadedFiles() if is_overwrite else table.read_record()
+    if table.was_restored(loaded):
+        _refuse_restored(graph, table)
 
-    changes = _compare(file_sources, listings, loaded.entries(), address)
+    recorded = loaded.entries()
+    changes = _compare(file_sources, listings, recorded, table)
 
     def with_files(source: Source) -> Source:
         if source.incremental is None:
             return source
-        options = NewInput(source.incremental.on_changed, earlier_loads=loaded.loads)
+        input = NewInput(source.incremental.on_changed, earlier_loads=loaded.loads)
         if isinstance(source.format.open_source(), ParquetTableSource):
-            tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
-            return replace(source, incremental=replace(options, tables=tables))
-        wanted = {*changes.new, *changes.changed} if options.on_changed == "load" else changes.new
-        # Links may lead to one file, which is then listed several times.
-        files = [file for file in listings[_ListingArguments.of(source)].files if file_key(file.url) in wanted]
-        return replace(source, incremental=replace(options, files=files))
+            tables = find_increments(source, loaded.tables, table.snapshot)  # The new data of each source table.
+            return replace(source, incremental=replace(input, tables=tables))
+        return replace(source, incremental=_with_files(input, listings[_ListingArguments.of(source)], changes))
 
     graph = graph.with_sources(with_files)
     # The rules tell source tables apart by their ids, which are known only now.
@@ -207,54 +203,96 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobGraph:
     files = [file for input in inputs for file in input.files]
     increments = [table for input in inputs for table in input.tables]
     with storage_errors("input"):
-        entries = changes.entries_to_record(files)
+        entries = changes.entries_to_record(files, _filters_to_record(inputs, table))
     new_files = replace(encode_files(entries, base=loaded.segment), tables=positions_to_record(increments))
 
-    # An overwrite must reset the record even if the source was replaced by an empty table.
-    if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
-        if snapshot is not None and loaded.segment is not None:
-            # An earlier run has stored a record.
-            _warn_if_empty(address, snapshot)
-            if new_files.tables or entries:
-                job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)
-                _record_without_rows(job, new_files)
-        raise _nothing_new(request, snapshot)
+    if column is not None and files:
+        corrections = Corrections(column, loaded, recorded, table, request.job)
+        replacement = corrections.replacement(files, changes)
+        columns = set(committer.existing_columns(output_request).types).union(*loaded.types.values())
+        for source, input in zip(loaded_sources, inputs, strict=True):
+            for file in (file for file in input.files if file_key(file.url) in changes.changed):
+                refuse_unreadable(source, file, columns, settings)
+        new_files = replace(
+            encode_files({**corrections.entries, **entries}, base=loaded.segment), types=corrections.notes
+        )
+        if isinstance(graph.output_format, DatabaseFormat):
+            new_files = replace(new_files, replaced=(column, replacement.paths))
+        load = replace(load, terms=replace(load.terms, replacement=replacement))
 
-    if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
+    # An overwrite must reset the record even if the source was replaced by an empty table.
+    if not files and not any(table.scan.files or is_overwrite for table in increments):
+        if loaded.segment is not None:
+            # Another program may have emptied the table, whose record still applies.
+            if table.is_empty():
+                logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", table, _RELOAD)
+            if new_files.tables or entries:
+                _record_without_rows(table, new_files, request, settings)
+        raise _nothing_new(request, table, settings)
+
+    if not table.exists and graph.output_format.row_schema() is None and not any(map(_has_data, loaded_sources)):
         # Empty files give no schema for a new table; a later run records them.
-        raise _nothing_new(request, snapshot)
+        raise _nothing_new(request, table, settings)
     return replace(graph, load=replace(load, new_files=new_files))
 
 
-def _refuse_restored(graph: JobGraph, address: TableAddress) -> None:
+def _with_files(input: NewInput, listing: Listing, changes: FileChanges) -> NewInput:
+    """Divide a source's files into those to read and those that are loaded. Links may lead to a file several times."""
+    files = []
+    loaded = defaultdict[str, list[InputFile]](list)
+    for file in listing.files:
+        key = file_key(file.url)
+        if key in changes.new or (key in changes.changed and input.on_changed in _READS_CHANGED):
+            files.append(file)
+        elif version := changes.recorded(key):
+            loaded[version.filters].append(file)
+    input = replace(input, files=files, loaded=dict(loaded))
+    return replace(input, filtered_otherwise=input.loaded_otherwise())
+
+
+def _filters_to_record(inputs: Sequence[NewInput], table: Destination) -> dict[str, str]:
+    """Return the `filters` of each file that gets new ones. Raises SpecError if a loaded file had others."""
+    for input in (input for input in inputs if input.filtered_otherwise):
+        problem = (
+            f"incremental: {shown_url(input.filtered_otherwise[0].url)} was loaded into {table} with another filter, "
+            "and the rows that it left out count as loaded"
+        )
+        if input.on_changed != "skip":
+            raise SpecError(
+                f'{problem}; give each filter its own output, or run this job once with mode="overwrite" to load all '
+                'that it selects, or once with on_changed="skip" to apply it only to new files'
+            )
+        logger.warning("%s", problem)
+
+    digests = defaultdict[str, set[str]](set)
+    refiltered = {file.url for input in inputs for file in input.filtered_otherwise}
+    for input in inputs:
+        loaded = (file for files in input.loaded.values() for file in files if file.url in refiltered)
+        for file in (*input.files, *loaded):
+            digests[file_key(file.url)].add(input.filters)
+    return {key: " ".join(sorted(of_file)) for key, of_file in digests.items()}
+
+
+def _refuse_restored(graph: JobGraph, table: Destination) -> None:
     """Raise SpecError unless the user has chosen to do without the rows that a restore has removed."""
-    problem = f"{address} was restored, but the rows of undone runs still count as loaded; {_RELOAD}"
+    problem = f"{table} was restored, but the rows of undone runs still count as loaded; {_RELOAD}"
     loads = (source.incremental for source in graph.sources if source.incremental and not source.is_for_checks)
     if any(options.on_changed != "skip" for options in loads):
         raise SpecError(f"{problem}; to go on without them, pass {option('on_changed', 'skip')} until a run commits")
     logger.warning("%s", problem)
 
 
-def _record_without_rows(job: TableJob, new_files: NewFiles) -> None:
+def _record_without_rows(table: Destination, new_files: NewFiles, request: JobRequest, settings: Settings) -> None:
     """Record renamed files and the versions of source tables, so that later runs need not find them again."""
     try:
-        job.transact(partial(update_record, new_files), JobOutcome.COMMITTED)
-    except (CommitRefused, StorageFailed) as error:
+        table.record_without_rows(new_files, request.job, settings.output)
+    except (CommitRefused, SpecError, StorageFailed) as error:
         logger.warning("incremental: the state of the sources was not recorded: %s", error.message)
-    delete_unused_segments(job.address, job.job)
 
 
-def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
-    """Warn if another program has emptied the table, because its record of loaded files still applies."""
-    # A load may append to a table that it cannot read.
-    with suppress(SpecError), table_errors("read", address):
-        if not as_parquet(snapshot).scan().files:
-            logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, _RELOAD)
-
-
-def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:
-    format = cast(LakehouseFormat, request.graph.output_format)
-    output = snapshot.location if snapshot else location_of(request.output, format)
+def _nothing_new(request: JobRequest, table: Destination, settings: Settings) -> IdleRun:
+    snapshot = table.snapshot
+    output = snapshot.location if snapshot else locate_output(request, settings)
     report = RunReport(outcome=RunOutcome.NOTHING_NEW, job_id=text_of(request.key), committed_by=None, output=output)
     if snapshot and snapshot.version >= 0:
         report = replace(report, table_version=snapshot.version)
@@ -289,7 +327,7 @@ def _compare(
     sources: Sequence[Source],
     listings: Mapping[_ListingArguments, Listing],
     entries: FileEntries,
-    address: TableAddress,
+    address: Destination,
 ) -> FileChanges:
     """Compare the listings with the record. Raises SpecError for changed input, unless its sources allow it."""
     source_files = [(source, listings[_ListingArguments.of(source)].files) for source in sources]
@@ -325,16 +363,21 @@ def _header_lines(source: Source) -> int:
 
 
 def _check_missing_paths(listing: Listing, entries: FileEntries) -> None:
-    """Raise SpecError for a missing path, unless files were loaded from it."""
+    """Raise SpecError for a missing path, unless files were loaded from it. After any load, a pattern only warns."""
     if not listing.missing:
         return
     loaded_paths = {*entries, *(link for version in entries.values() if version for link in version.links)}
     loaded_paths |= {directory for path in loaded_paths for directory in parents(path)}
     unknown = [url for url in listing.missing if loaded_paths.isdisjoint([file_key(url), *listing.links.get(url, ())])]
+    if any(entries.values()):
+        # A pattern may name a directory for each day.
+        for pattern in filter(_WILDCARD.search, unknown):
+            logger.warning("input: %s", listing.missing[pattern])
+        unknown = [url for url in unknown if not _WILDCARD.search(url)]
     refuse_inputs(sorted(listing.missing[url] for url in unknown))
 
 
-def _describe(changed: Mapping[str, str], entries: FileEntries, address: TableAddress) -> str:
+def _describe(changed: Mapping[str, str], entries: FileEntries, address: Destination) -> str:
     first, *others = sorted(changed)
     problem = "has changed since it was loaded into" if entries.get(first) else "is changed input for"
     text = f"{first} {problem} {address} ({changed[first]})"

@@ -22,12 +22,23 @@ if TYPE_CHECKING:
     from jobrunner.lakehouse.format.increments import TableIncrement
 
 
+NO_FILTERS = "none"
+
+
 class NewInput(ChosenInput, frozen=True):
     """What an incremental source has not yet loaded into the output table."""
 
     tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
     read_files: Sequence[InputFile] = ()  # With data quality checks: `files`, and those that only the checks read.
     earlier_loads: int = 0  # The number of loads that the output table has recorded.
+    loaded: Mapping[str, Sequence[InputFile]] = {}  # Its files that earlier runs have loaded, by their `filters`.
+    filters: str = NO_FILTERS  # A digest of the filters on its rows.
+    filtered_otherwise: Sequence[InputFile] = ()  # Those of `loaded_otherwise` that this run wants.
+
+    def loaded_otherwise(self) -> list[InputFile]:
+        """Return the loaded files that are known to have had other filters."""
+        others = (filters for filters in self.loaded if filters and self.filters not in filters.split())
+        return [file for filters in others for file in self.loaded[filters]]
 
     def table_scans(self) -> dict[str, object]:
         return {table.location: table.scan for table in self.tables}
@@ -52,13 +63,16 @@ class TableLoad(msgspec.Struct, frozen=True):
     inferred_types: InferredTypes = {}
 
     def commit_data(self) -> NewFiles | None:
-        return self.new_files and replace(self.new_files, types=self.inferred_types)
+        return self.new_files and replace(self.new_files, types=self.inferred_types | self.new_files.types)
 
     def commit_terms(self) -> LoadTerms:
         return self.terms
 
     def fingerprint_parts(self, output_format: object, merge_files: bytes, *, is_reduce: bool) -> Mapping[str, object]:
         """Describe the table of a merge. Any stage may convert the new rows, and only reduce stages read the table."""
+        # The tasks that replace rows get the table's files as their input.
+        if self.terms.replacement is not None:
+            return {}
         target = load_format(output_format).target
         parts: dict[str, object] = {"the schema of the table": replace(target, merged_version=None)}
         if is_reduce:
@@ -83,7 +97,7 @@ class LoadRules(Protocol):
         ...
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
-        """Drop new files in partitions that filters exclude."""
+        """Drop new files in partitions that filters exclude, and describe the other filters in each `NewInput`."""
         ...
 
 

@@ -17,15 +17,18 @@ _CODE_WITH_WORK = re.compile(r"\w+ (\w+) (\w+) ([0-9]+) ([0-9]+)")
 class Work(msgspec.Struct, frozen=True):
     """What a job reads, beyond its paths."""
 
-    selection: str  # A digest of the items, the filter expressions and the pinned versions of tables.
+    selection: str  # A `selection_digest` of the items, the filters and the pinned versions of tables.
     files: str  # A digest of the versions of the input files and tables, except incremental ones.
     file_count: int
     newest_ms: int  # The latest modification time of those files, or 0.
 
     def difference_from(self, earlier: "Work") -> str:
         """Describe how the work differs from an earlier one, or return "". Files may have been deleted since."""
-        if self.selection != earlier.selection:
-            return "other items, filter expressions or table versions"
+        # Release 0.2.0 stored no digest of bound values.
+        plain, has_bound_values, _ = self.selection.partition("_")
+        is_as_before = has_bound_values and "_" not in earlier.selection and earlier.selection.startswith(plain)
+        if self.selection != earlier.selection and not is_as_before:
+            return "other items, filter expressions or values, or table versions"
         are_some_gone = self.file_count < earlier.file_count and self.newest_ms <= earlier.newest_ms
         if self.files != earlier.files and not are_some_gone:
             return "other versions of the input files or tables"
@@ -64,6 +67,13 @@ class JobKey(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
         if other is None or self.other_work_than(other):
             return False
         return (self.text, self.inputs, self.params) == (other.text, other.inputs, other.params)
+
+
+def selection_digest(plain: str, with_bound_values: str) -> str:
+    """Combine two hexadecimal digests of a selection: without the values that filter functions bind, and with them."""
+    if plain == with_bound_values:
+        return plain[:WORK_DIGEST_CHARS]
+    return f"{plain[:6]}_{with_bound_values[:7]}"
 
 
 def text_of(key: JobKey | None) -> str | None:

@@ -18,7 +18,7 @@ FileMode = Literal["error", "overwrite", "overwrite_all"]
 BadRecordPolicy = Literal["fail", "skip", "keep"]
 
 # For a file or table that has changed since an incremental source loaded it.
-OnChanged = Literal["fail", "skip", "load"]
+OnChanged = Literal["fail", "skip", "load", "replace"]
 
 # An input or output format (see `jobrunner.data.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
@@ -180,7 +180,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_withdraw: bool = True  # It can cancel a staged file, so that the file can never be published.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
-    merge_files: bytes = b""  # Set for every merge: the encoded `TableFiles`, which lists no files for a new table.
+    merge_files: bytes = b""  # What the tasks of a merge or a load must know about the table. Only they decode it.
     table_version: int | None = None  # A version of the table from before the submission.
 
 
@@ -196,7 +196,7 @@ class TablePosition(PlanValue, frozen=True):
 InferredTypes = dict[str, dict[str, str]]
 
 
-class NewFiles(PlanValue, frozen=True):
+class NewFiles(PlanValue, frozen=True, omit_defaults=True):
     """The files of a job's incremental sources, including those that no task reads, to record as loaded."""
 
     blocks: tuple[bytes, ...]  # Compressed chunks of the mapping from each file to its version.
@@ -205,6 +205,7 @@ class NewFiles(PlanValue, frozen=True):
     # For each source table, by id: how far it had been read before this job, and how far after it.
     tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}
     types: InferredTypes = {}
+    replaced: tuple[str, tuple[str, ...]] | None = None  # A column, and its values in the rows that a database deletes.
 
 
 class OutputPlan(PlanValue, frozen=True):

@@ -146,7 +146,8 @@ def test_absent_column_must_not_decide(format: str, extend: Callable[[Rows], Row
         load(extend(new_rows() if format == "csv" else new), *NIGHTS[format], **options)
 
     # The second file does not count as loaded.
-    assert len(load(new.select("id"))) == 2
+    unfiltered = jr.read("in", format, incremental=True, on_changed="skip")
+    assert len(load(unfiltered.select("id"))) == 2
 
 
 def test_absent_column_may_have_a_default() -> None:

@@ -40,6 +40,14 @@ def times(*nanoseconds):
     return jr.from_arrow(pa.table({"at": pa.array(nanoseconds, pa.timestamp("ns"))})).select(day=jr.col("at").dt.day())
 
 
+def among(numbers):
+    return NUMBERS.filter(lambda row: row["n"] in numbers)
+
+
+def is_after(row, day):
+    return row["n"] > day.day
+
+
 CASES = {
     "items": (rows_of(1, 2), rows_of(2, 1), rows_of(1, 3)),
     "repeated items": (rows_of(1, 1), rows_of(1, 1), rows_of(1)),
@@ -48,6 +56,9 @@ CASES = {
     "no filter": (NUMBERS.filter((N > 1) & (N < 9)), NUMBERS.filter(N < 9).filter(N > 1), NUMBERS),
     "long list": tuple(NUMBERS.filter(N.is_in(values)) for values in (range(200), range(199, -1, -1), range(201))),
     "window": tuple(NUMBERS.filter(jr.Sum("n").over(N % size) > 0) for size in (2, 2, 3)),
+    "default": tuple(NUMBERS.filter(lambda row, n=n: row["n"] > n) for n in (1, 1, 2)),
+    "closure": tuple(map(among, ([1, 2], [2, 1], [1, 3]))),
+    "partial": tuple(NUMBERS.filter(partial(is_after, day=datetime.date(2027, 1, day))) for day in (1, 1, 2)),
 }
 
 
@@ -56,6 +67,15 @@ def test_other_items_or_filters_are_refused(write, first, same, other):
     assert [write(first), write(same)] == ["committed", "already committed"]
     with pytest.raises(jr.SpecError, match=r"other items, filter expressions.*another job_id"):
         write(other)
+
+
+def test_key_that_was_stored_without_bound_values_is_recognized(write, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(work_digests, "selection_digest", lambda plain, with_bound_values: plain[:10])
+        write(among([1]))
+    assert write(among([1])) == "already committed"
+    with pytest.raises(jr.SpecError, match="other items"):
+        write(among([1]).filter(N > 0))
 
 
 def test_other_computed_column_only_warns(write, caplog):

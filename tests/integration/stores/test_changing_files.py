@@ -294,15 +294,10 @@ def change(landing: Landing, action: str, choice: int, name: str, *, kept: int) 
         landing.append(str(file))
 
 
-def merge_into_database(landing: Landing) -> list[int]:
-    """A database has no record of files, so a load is refused. Follow the advice of that refusal."""
+def load_into_database(landing: Landing) -> list[int]:
     path = landing.path.with_name("lines.db")
-    with pytest.raises(SpecError, match="read all rows"):
-        jr.read_text(landing.url, incremental=True).flat_map(parse).write_database(
-            f"sqlite:///{path}", "lines", mode="append", inline=True
-        )
-    rows = jr.read_text(landing.url).flat_map(parse).select("n").distinct()
-    rows.write_database(f"sqlite:///{path}", "lines", mode="merge", on="n", inline=True)
+    rows = jr.read_text(landing.url, incremental=True).flat_map(parse)
+    rows.write_database(f"sqlite:///{path}", "lines", mode="append", inline=True)
     with closing(sqlite3.connect(path)) as connection:
         return [number for (number,) in connection.execute("select n from lines order by n")]
 
@@ -329,7 +324,7 @@ def test_each_line_is_loaded_once_or_the_run_is_refused(
             landing.append(f"night-{night}")
 
             try:
-                loaded = merge_into_database(landing) if kind == "database" else landing.load()
+                loaded = load_into_database(landing) if kind == "database" else landing.load()
             except SpecError as error:
                 if "on_changed" not in str(error):
                     raise

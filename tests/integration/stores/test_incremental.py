@@ -391,7 +391,7 @@ def test_first_files_without_rows_wait_for_table(
     assert "gave no rows" in caplog.text and site.lake.files() == []
     site.deliver(1)
     assert load() == ("committed", 2)
-    assert site.load() == "nothing new" and site.numbers() == [1]
+    assert site.write(site.source().filter(lambda row: row["n"] > 0)) == "nothing new" and site.numbers() == [1]
 
 
 def test_limit_that_would_leave_rows_unread_is_refused(site: Site) -> None:

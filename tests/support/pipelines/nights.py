@@ -2,13 +2,16 @@
 
 The pipeline's first source arrives as three files. It ends with expressions on every column, which show its zone, scale
 or width. If an append is refused, a merge by all values is tried.
+The same files are also corrected, emptied and renamed.
 """
 
+import os
 import random
 import tempfile
 from collections import Counter
 from dataclasses import replace
-from itertools import pairwise
+from functools import partial
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +50,10 @@ def compare_loads(seed: int, tables: Tables) -> str:
     if not any(nights):
         return "load has no input"
 
+    if format != "arrow":
+        with tempfile.TemporaryDirectory() as name:
+            _compare_corrections(Path(name), format, nights, chance)
+
     for mode in _WRITES:
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
@@ -61,6 +68,42 @@ def compare_loads(seed: int, tables: Tables) -> str:
                     _compare(_rows_of(directory / "nightly"), _rows_of(directory / "once"))
                     return f"{mode} agrees"
     return "load is refused"
+
+
+def _compare_corrections(directory: Path, format: str, nights: list[pa.Table], chance: random.Random) -> None:
+    """Load with `on_changed="replace"`, and compare with a table that is rebuilt from the final files."""
+    landing = directory / "landing"
+    landing.mkdir()
+    options = {"types": {field.name: str(field.type) for field in nights[0].schema}} if format == "csv" else {}
+    read = partial(getattr(jr, f"read_{format}"), landing, include_file_paths="path", **options)
+
+    def as_text(row: dict[str, Any]) -> dict[str, str]:
+        values = sorted(item for item in row.items() if item[1] is not None and item[0] != "path")
+        return {"row": repr(values), "path": row["path"]}
+
+    def write(rows: jr.Dataset[Any], name: str) -> None:
+        schema = {"row": "string", "path": "string"}
+        rows.map(as_text).write_delta(directory / name, mode="append", schema=schema, **_RUN)
+
+    def deliver(path: Path, rows: pa.Table) -> None:
+        write_file(rows, path, format, group_rows=1_000)
+        os.utime(path, (time := next(times), time))
+
+    times = count(1_700_000_000)
+    paths = [landing / f"{night}.{format}" for night in range(len(nights))]
+    for path, rows in zip(paths, nights, strict=True):
+        deliver(path, rows)
+    write(read(incremental=True, on_changed="replace"), "nightly")
+
+    corrected, emptied, renamed = chance.sample(paths, 3)
+    deliver(corrected, nights[0][len(nights[0]) // 2 :])
+    deliver(emptied, nights[0][:0])
+    renamed.rename(renamed.with_stem("done"))
+    write(read(incremental=True, on_changed="replace"), "nightly")
+
+    write(read(), "once")
+    tables = (jr.open_output(directory / name) for name in ("nightly", "once"))
+    _compare(*(Counter(row["row"] for row in rows) for rows in tables))
 
 
 def _divide(table: pa.Table, chance: random.Random) -> list[pa.Table]:

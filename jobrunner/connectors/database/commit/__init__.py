@@ -12,6 +12,7 @@ database. Only the submitter creates the staging area, so no stale attempt can w
 committer.py    the steps of a job, and validation
 protocol.py     the transactions that publish or abort a job, and cleanup
 merging.py      the statements of the mode "merge"
+loads.py        the record of incremental loads; destination.py shows it to the submitter
 session.py      what the protocol needs from a database; postgresql.py and sqlite.py implement it
 maintenance.py  `recover` and `gc`
 """

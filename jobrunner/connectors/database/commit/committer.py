@@ -21,9 +21,11 @@ from jobrunner.commit.committer import (
 from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.file_systems import check_file_system
-from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.commit.manifest import record_of
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.connectors.database.address import DatabaseError, TableName, database_errors, parse_address
+from jobrunner.connectors.database.commit.destination import DatabaseDestination
+from jobrunner.connectors.database.commit.loads import refuse_trial_rows
 from jobrunner.connectors.database.commit.maintenance import DatabaseLocation
 from jobrunner.connectors.database.commit.merging import key_terms
 from jobrunner.connectors.database.commit.protocol import (
@@ -41,6 +43,7 @@ from jobrunner.connectors.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.outputs import merge_rule_of
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.filesystem import exists
+from jobrunner.lakehouse.commit.destination import Destination
 from jobrunner.lakehouse.commit.terms import terms_of
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
@@ -83,6 +86,11 @@ class DatabaseCommitter(OutputCommitter):
         return ExistingColumns(source_types(address.kind, columns), can_grow=not columns)
 
     @classmethod
+    def open_destination(cls, request: OutputRequest) -> Destination:
+        format = _format_of(request)
+        return DatabaseDestination(parse_address(format.url), named_table(format, request.url))
+
+    @classmethod
     def is_own_input(cls, request: OutputRequest) -> bool:
         """Look for the table's name in the input's SQL. In doubt, the answer is True, which applies stricter rules."""
         format = _format_of(request)
@@ -113,8 +121,9 @@ class DatabaseCommitter(OutputCommitter):
         if request.is_trial:
             mode = "error"
         table = resolve_table(address, table)
+        terms = terms_of(request)
         target = DatabaseTarget(
-            address=address, table=table, mode=mode, merge=merge_rule_of(format), new_key=terms_of(request).new_key
+            address=address, table=table, mode=mode, merge=merge_rule_of(format), new_key=terms.new_key
         )
 
         columns = None
@@ -124,6 +133,8 @@ class DatabaseCommitter(OutputCommitter):
                 columns = session.columns()
                 if columns is not None:
                     session.check_writable(target)
+                    if mode != "error":
+                        refuse_trial_rows(session, mode)
                     if target.merge is not None:
                         # This raises an error unless the key columns have a unique index.
                         key_terms(session, target.merge)
@@ -134,7 +145,8 @@ class DatabaseCommitter(OutputCommitter):
             raise SpecError(f"output: {table} exists in {address}; set mode to append, merge or overwrite")
 
         target = replace(target, columns=columns)
-        return OutputTarget(cls.locate(request), "database", format=DatabaseOutput(target))
+        paths = terms.replacement.for_tasks() if terms.replacement else b""
+        return OutputTarget(cls.locate(request), "database", format=DatabaseOutput(target), merge_files=paths)
 
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
@@ -208,9 +220,8 @@ class DatabaseCommitter(OutputCommitter):
 
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)
-        commit = Commit(record.key, report_of(record))
         parts = sorted(winners.winners, key=lambda winner: winner.partition)
-        return self._job.publish(self._target, parts, commit).report
+        return self._job.publish(self._target, record, parts).report
 
     def retract(self) -> CommitOutcome:
         self.set_up()  # Raises unless this host sees the job's database.

@@ -120,6 +120,7 @@ WHERE datname = current_database() AND usename = session_user AND application_na
 class PostgresSession(DatabaseSession):
     temporary_table = TableName("pg_temp", f"{RESERVED_PREFIX}rows")
     row_id = "ctid"
+    parameter_mark = "$"
     binary_collation = '"C"'
 
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float) -> None:

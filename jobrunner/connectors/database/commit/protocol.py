@@ -20,12 +20,15 @@ from typing import TYPE_CHECKING, TypeVar, cast
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.commit.manifest import CommitRecord, report_of
 from jobrunner.connectors.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
+from jobrunner.connectors.database.commit import loads
 from jobrunner.connectors.database.commit.merging import SqlMerge, check_keys_are_new
 from jobrunner.connectors.database.commit.session import DatabaseSession, StagingArea
 from jobrunner.connectors.database.commit.sqlite import DirectoryStaging, SqliteSession, check_sqlite_version
 from jobrunner.connectors.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
 from jobrunner.data.storage.filesystem import exists, is_directory
+from jobrunner.lakehouse.commit.trials import TRIAL
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.backoff import Backoff
@@ -215,7 +218,7 @@ class DatabaseJob:
 
     # --- publishing ---
 
-    def publish(self, target: DatabaseTarget, winners: Sequence[Winner], commit: Commit) -> Commit:
+    def publish(self, target: DatabaseTarget, record: CommitRecord, winners: Sequence[Winner]) -> Commit:
         """Add the winners' rows once, and return the stored commit. Raises only CommitRefused and StagingGone."""
 
         def run(wait_s: float) -> Commit:
@@ -229,7 +232,7 @@ class DatabaseJob:
                         raise self._refusal(f"job {self.job} was aborted, and nothing was published")
                     return self._own_commit(session)
                 failpoint("database.publish.locked")
-                stored_commit = self._write(session, target, winners, commit)
+                stored_commit = self._write(session, target, record, winners)
                 failpoint("database.publish.before")
             failpoint("database.publish.after")
             return stored_commit
@@ -248,8 +251,9 @@ class DatabaseJob:
             raise self._refusal(str(error)) from error
 
     def _write(
-        self, session: DatabaseSession, target: DatabaseTarget, winners: Sequence[Winner], commit: Commit
+        self, session: DatabaseSession, target: DatabaseTarget, record: CommitRecord, winners: Sequence[Winner]
     ) -> Commit:
+        commit = Commit(record.key, report_of(record))
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
 
@@ -280,6 +284,8 @@ class DatabaseJob:
                 if session.has_rows():
                     raise self._refusal("a trigger or a rule prevented deleting all rows; append, or disable it")
 
+        if deleted := self._update_notes(session, target, record, is_new_table=existing_columns is None):
+            commit = self._with_counts(session, commit, rows_deleted=deleted)
         if not nonempty_parts:
             return commit
 
@@ -293,10 +299,36 @@ class DatabaseJob:
             return commit
 
         rows = SqlMerge(session, target.merge, columns).apply(blocks())
-        report = replace(commit.report, rows_inserted=rows.insert, rows_updated=rows.update, rows_deleted=rows.delete)
-        merged = replace(commit, report=report)
-        session.execute("UPDATE {jobs} SET record = $2 WHERE job = $1", self.job, msgspec.json.encode(merged).decode())
-        return merged
+        return self._with_counts(
+            session, commit, rows_inserted=rows.insert, rows_updated=rows.update, rows_deleted=rows.delete
+        )
+
+    def _with_counts(self, session: DatabaseSession, commit: Commit, **counts: int) -> Commit:
+        """Correct the stored report, and return the new commit."""
+        commit = replace(commit, report=replace(commit.report, **counts))
+        session.execute("UPDATE {jobs} SET record = $2 WHERE job = $1", self.job, msgspec.json.encode(commit).decode())
+        return commit
+
+    def _update_notes(
+        self, session: DatabaseSession, target: DatabaseTarget, record: CommitRecord, *, is_new_table: bool
+    ) -> int:
+        """Record a trial or a load. Delete the rows that the load replaces, and return their number."""
+        loads.refuse_trial_rows(session, target.mode)
+        loads.delete_note(session, TRIAL)
+        if is_new_table:
+            loads.delete_note(session, loads.LOADED)
+        if record.limit:
+            loads.write_note(session, TRIAL, self.job)
+        if record.new_files is None:
+            return 0
+
+        loads.record_load(session, self.job, record.new_files, replaces=target.mode == "overwrite")
+        if record.new_files.replaced is None:
+            return 0
+        column, paths = record.new_files.replaced
+        if is_new_table:
+            loads.index_paths(session, self.job, column)
+        return loads.delete_paths(session, column, paths)
 
     def _store_commit(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""

@@ -66,6 +66,7 @@ class DatabaseSession(ABC):
 
     temporary_table: ClassVar[TableName]  # A name for a table that only this connection sees.
     row_id: ClassVar[str]  # The hidden column that identifies a row of that table.
+    parameter_mark: ClassVar[str]  # It precedes the number of a parameter in `run`.
     binary_collation: ClassVar[str]  # The SQL name of the collation that compares bytes.
 
     def __init__(self, table: TableName) -> None:

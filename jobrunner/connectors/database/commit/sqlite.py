@@ -63,6 +63,7 @@ def check_sqlite_version() -> None:
 class SqliteSession(DatabaseSession):
     temporary_table = TableName("temp", f"{RESERVED_PREFIX}rows")
     row_id = "_rowid_"
+    parameter_mark = "?"
     binary_collation = "BINARY"
 
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float, may_create: bool) -> None:

@@ -22,7 +22,7 @@ TWO_INPUTS = [jr.Input("a"), jr.Input("b", "csv")]
 @pytest.mark.parametrize(
     ("of_job", "of_run", "message"),
     [
-        ({"output_format": "parquet"}, {"input": "a"}, "needs a Delta or Iceberg table as the output"),
+        ({"output_format": "parquet"}, {"input": "a"}, "needs a Delta or Iceberg table or a database as the output"),
         ({"output_format": jr.Delta()}, {"input": "a"}, "needs the mode append .*, not error"),
         ({"output_format": jr.Delta(mode="overwrite_partitions")}, {"input": "a"}, "not overwrite_partitions"),
         ({}, {"input": "a", "limit": 5}, "cannot be combined with limit"),
@@ -72,7 +72,9 @@ def test_etag_decides_before_time(loaded: tuple[int, int, str], now: tuple[int, 
 def test_record_has_no_secrets_and_tells_their_urls_apart() -> None:
     urls = ["https://host/get?key=secret1", "https://host/get?key=secret2"]
     files = tuple(InputFile(url, 1, 1) for url in urls * 2)
-    entries = FileChanges([Listing(files)], {}, header_lines={}).entries_to_record(files)
+    entries = FileChanges([Listing(files)], {}, header_lines={}).entries_to_record(
+        files, {file_key(file.url): "" for file in files}
+    )
     assert list(entries) == list(map(file_key, urls)) and len(entries) == 2
     assert "secret" not in str(entries)
 
