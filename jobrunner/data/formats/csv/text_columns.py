@@ -86,7 +86,9 @@ class TextColumn:
         if not self.spelling.stated("decimal") and self._is_mostly(_AMOUNT):
             fitting = [mark for mark in NUMBER_PATTERNS if fits(self._values, mark)]
             # Without a fraction, 100,200,300 may be a list, and 192.168.100.200 an address.
-            if len(fitting) == 1 and (not self._count(re.escape(fitting[0])) or self._doubt_about(fitting[0])):
+            if len(fitting) == 1 and (
+                not pc.match_substring(self._values, fitting[0]).true_count or self._doubt_about(fitting[0])
+            ):
                 return ""
         if not fitting and not self.spelling.stated("date_format") and self._is_mostly(_DATE):
             # Every format accepts ISO dates, whose hours or days may only lack a leading zero.
@@ -124,10 +126,10 @@ class TextColumn:
             return Ambiguity(row=_first(is_proof), problem=problem, advice=f"correct the file, or {advice}")
 
         # A program writes decimals with equally many places, or else without a zero at the end.
-        is_padded = self._matches(r",\d+0$")
-        if is_padded.true_count and self._count(r"^\d+(,(0|[1-9]\d*))?$") == len(self._values):
-            fractions = pc.replace_substring_regex(self._values, r"^\d+,?", "")
-            if len(set(pc.binary_length(fractions).unique().to_pylist()) - {0}) > 1:
+        if mark == "," and (is_padded := self._matches(r"^\d+,\d{1,17}0$")).true_count:
+            places = len(self._texts[_first(is_padded)].as_py().partition(",")[2])
+            has_other_places = self._count(rf",\d{{{places}}}$") < self._count("[.,]")
+            if has_other_places and self._count(r"^\d+(,(0|[1-9]\d*))?$") == len(self._values):
                 return Ambiguity(row=_first(is_padded), problem="may be a list of numbers", advice=advice)
         return None
 
