@@ -82,7 +82,8 @@ class ArrowData(InputFormat):
         yield from pa.ipc.open_stream(split.data) if split.data else self.table.to_batches(_BATCH_ROWS)
 
     def open_source(self) -> DataSource:
-        return _ArrowDataSource(self, _ComparableRows(self), len(self.table))
+        # A worker has no table.
+        return _ArrowDataSource(self, _ComparableRows(self), len(self._table or ()))
 
 
 class _ComparableRows:
