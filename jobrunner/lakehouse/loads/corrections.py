@@ -65,8 +65,8 @@ class Corrections:
         keys = {file_key(path) for path in stored if isinstance(path, str)}
         self.entries |= dict.fromkeys(key + _HAS_ROWS for key in sorted(keys) if not recorded.get(key))
 
-        # Earlier loads may have stored no paths, or have moved files without recording from where.
-        has_lost_rows = None in stored or any(key in recorded and recorded[key] is None for key in keys)
+        # Earlier loads may have stored no paths or altered ones, or have moved files without recording from where.
+        has_lost_rows = None in stored or not all(map(recorded.get, keys))
         if note not in loaded.types and has_lost_rows:
             for key, file in recorded.items():
                 if file and file.bytes and not file.loaded_as and key not in keys:
@@ -94,11 +94,13 @@ class Corrections:
             raise SpecError(f"{problem}, because it has moved from {earlier.loaded_as}; {_REBUILD}")
         if key in moved:
             raise SpecError(
-                f"{problem}, because a loaded file has moved from that path; give the new file a name of its own, or "
-                f"{_REBUILD}"
+                f"{problem}, because a loaded file has moved from that path; if this is another file, give it a name "
+                f"of its own; if it is a correction, {_REBUILD}"
             )
         if key in changes.rewritten:
             raise SpecError(f"{problem}, because its directory was rewritten, and other files have gone; {_REBUILD}")
+        if key in changes.copies:
+            raise SpecError(f"{problem} ({changes.changed[key]}); if it is a delivery of its own, rename it")
         if key in changes.changed and not (earlier and earlier.bytes):
             raise SpecError(f"{problem}, which is no corrected file ({changes.changed[key]}); remove it, or {_REBUILD}")
 

@@ -66,6 +66,7 @@ class FileChanges:
         new: The files that have not been loaded.
         changed: For each file that may repeat loaded rows, the reason.
         rewritten: The changed files in directories that have lost other files in a rewrite.
+        copies: The changed files that are second downloads, which even an overwrite refuses.
         links: For each canonical path, the paths with symbolic links that lead to it.
     """
 
@@ -88,6 +89,7 @@ class FileChanges:
         self.new = dict(self._files)
         self.changed = dict[str, str]()
         self.rewritten = set[str]()
+        self.copies = set[str]()
 
         self._find_unchanged()
         if self.new and self._absent:
@@ -309,6 +311,7 @@ class FileChanges:
             others = (other for other in namesakes[_COPY_SUFFIX.sub("", key)] if other != key)
             if own and (original := next((other for other in others if own in fingerprints_of(other)), None)):
                 self._mark_changed(key, f"it is a copy of {original}, so delete it")
+                self.copies.add(key)
 
     def _find_rewritten_directories(self) -> None:
         @cache

@@ -67,6 +67,9 @@ _CHOICES = (
     'mode="overwrite" rebuilds the table, and so loses the rows of deleted files and of other jobs; if a file is '
     "still being written, leave it out of the input's pattern"
 )
+_COPY_CHOICES = (
+    'if it is a delivery of its own, rename it; on_changed="skip" (--on-changed skip) ignores all changed input'
+)
 _RELOAD = 'to load them again, run this job once with mode="overwrite", which drops the rows of deleted input files'
 _WILDCARD = re.compile(r"[*?\[]")
 
@@ -259,8 +262,9 @@ def _filters_to_record(inputs: Sequence[NewInput], table: Destination) -> dict[s
         )
         if input.on_changed != "skip":
             raise SpecError(
-                f'{problem}; give each filter its own output, or run this job once with mode="overwrite" to load all '
-                'that it selects, or once with on_changed="skip" to apply it only to new files'
+                f'{problem}; give each filter its own output, or run this job once with on_changed="skip" to apply it '
+                'only to new files, or once with mode="overwrite" to load all that it selects, which loses the rows of '
+                "deleted files and of other jobs"
             )
         logger.warning("%s", problem)
 
@@ -347,7 +351,8 @@ def _compare(
         keys = (file_key(file.url) for file in files)
         changed = {key: changes.changed[key] for key in keys if key in changes.changed}
         if changed and source.incremental.on_changed == "fail":
-            raise SpecError(f"input: {_describe(changed, entries, address)}; {_CHOICES}")
+            choices = _COPY_CHOICES if changed.keys() <= changes.copies else _CHOICES
+            raise SpecError(f"input: {_describe(changed, entries, address)}; {choices}")
         if source.incremental.on_changed == "skip":
             skipped |= changed
     if skipped:

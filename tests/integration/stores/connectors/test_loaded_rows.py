@@ -204,6 +204,15 @@ def test_file_that_was_loaded_without_its_path_is_refused(landing, table):
     assert table.numbers() == [1, 3]
 
 
+@pytest.mark.parametrize("table", ["delta", "sqlite"], indirect=True)
+def test_file_that_was_loaded_with_an_altered_path_is_refused(landing, table):
+    landing.put("a.csv", 1)
+    table.write(landing.source(include_file_paths="file").map(lambda row: row | {"file": "a.csv"}))
+    landing.put("a.csv", 2)
+    with pytest.raises(jr.SpecError, match="earlier rows lack its path"):
+        load(landing, table)
+
+
 @pytest.mark.parametrize("changed", ["a.csv", "b.csv"])
 @pytest.mark.parametrize("has_seen_move", [False, True])
 def test_moved_file_never_replaces_another(landing, table, changed, has_seen_move):
@@ -332,7 +341,7 @@ def test_other_filter_on_loaded_files_is_refused(landing, table, filtered):
     table.write(filtered(landing.source(), 1))
     assert table.write(filtered(landing.source(), 1)).report.outcome == "nothing new"
     os.rename(landing.path / "a.csv", landing.path / "moved.csv")
-    with pytest.raises(jr.SpecError, match="with another filter"):
+    with pytest.raises(jr.SpecError, match=r"with another filter.*loses the rows of deleted files"):
         table.write(filtered(landing.source(), 0))
 
 
@@ -395,6 +404,19 @@ def test_second_download_is_refused(landing, table, name, is_loaded):
     landing.put(name, 1)
     with pytest.raises(jr.SpecError, match="is a copy of"):
         table.write(landing.source())
+
+
+@pytest.mark.parametrize("on_changed", ["fail", "replace"])
+def test_advice_for_second_download_works(landing, table, on_changed):
+    rows = landing.source(on_changed=on_changed, include_file_paths="file")
+    landing.put("a.csv", 1)
+    landing.put("a (1).csv", 1)
+    with pytest.raises(jr.SpecError, match="rename it") as refusal:
+        table.write(rows)
+    assert 'mode="overwrite"' not in str(refusal.value)
+    os.rename(landing.path / "a (1).csv", landing.path / "b.csv")
+    table.write(rows)
+    assert table.numbers() == [1, 1]
 
 
 def test_equal_snapshots_and_unequal_namesakes_load(landing, table):
