@@ -8,6 +8,7 @@ MODULES = {
     "faults": "benchmarks.faults.systems",
     "sweep": "benchmarks.sweep.large",
     "sweep-small": "benchmarks.sweep.small",
+    "sweep-shapes": "benchmarks.sweep.shapes",
     "wordcount": "benchmarks.jobs.wordcount",
     "sort": "benchmarks.jobs.sort",
     "everyday": "benchmarks.jobs.everyday",

@@ -15,7 +15,7 @@ _INTERVAL_S = 0.5
 @contextmanager
 def sampled_peaks(workload: str, directory: Path) -> Iterator[Figures]:
     """Yield the peaks of a directory's size, and of the memory of all processes whose environment names it."""
-    meters = {f"{workload}: memory, GB": _memory_bytes, f"{workload}: disk, GB": _disk_bytes}
+    meters = {f"{workload}: memory, GB": memory_bytes, f"{workload}: disk, GB": _disk_bytes}
     peaks = dict.fromkeys(meters, 0.0)
     ended = threading.Event()
 
@@ -33,7 +33,7 @@ def sampled_peaks(workload: str, directory: Path) -> Iterator[Figures]:
         sampler.join()
 
 
-def _memory_bytes(directory: Path) -> int:
+def memory_bytes(directory: Path) -> int:
     """Add up the anonymous proportional set sizes, which count a shared page once and the page cache not at all."""
     total = 0
     for process in Path("/proc").glob("[0-9]*"):

@@ -162,14 +162,14 @@ def _time_process(launch: Launch) -> float:
     started = time.perf_counter()
     process = launch({})
     # A wait with a timeout would poll, and round times up.
-    deadline = threading.Timer(_TRIAL_S_MAX, _stop, [process])
+    deadline = threading.Timer(_TRIAL_S_MAX, stop, [process])
     deadline.start()
     try:
         status = process.wait()
         seconds = time.perf_counter() - started
     finally:
         deadline.cancel()
-        _stop(process)
+        stop(process)
     if status:
         raise BenchmarkError(f"status {status}")
     return seconds
@@ -180,7 +180,7 @@ def _end_of_log(trial: Trial) -> str:
     return log.read_text(errors="replace")[-_LOG_CHARACTERS_MAX:] if log.exists() else ""
 
 
-def _stop(process: subprocess.Popen[bytes]) -> None:
+def stop(process: subprocess.Popen[bytes]) -> None:
     """Let a side stop its servers, and then kill what is left, which would slow down the next side."""
     process.send_signal(signal.SIGINT)
     with suppress(subprocess.TimeoutExpired):

@@ -1,0 +1,128 @@
+"""The timed programs of the sweep over shapes. Each writes Parquet, the format that it tests, or its row count."""
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from benchmarks.runner.definition import Trial
+
+EMPTY_TASKS = "empty_tasks"
+TASKS_PER_MB = 80
+OUTPUT = "output"
+
+
+def same(value: Any) -> Any:
+    return value
+
+
+def data_of(trial: Trial) -> Path:
+    shape, _, _ = trial.workload.partition(".")
+    return trial.data / os.environ["SCALE"] / shape
+
+
+def with_jobrunner(trial: Trial) -> None:
+    import jobrunner as jr
+
+    if trial.workload == EMPTY_TASKS:
+        tasks = int(os.environ["TASKS"])
+        jr.from_items(range(tasks)).filter(callable).count(mappers=tasks)
+        return
+
+    data = data_of(trial)
+    _, _, way = trial.workload.partition(".")
+    rows = jr.read_parquet(data / "parquet")
+    match way:
+        case "read_json":
+            rows = jr.read_json(data / "jsonl")
+        case "read_csv":
+            rows = jr.read_csv(data / "csv")
+        case "from_arrow":
+            rows = jr.from_arrow(_table_in_memory(data))
+        case "map":
+            rows = rows.map(same)
+        case "map_batches":
+            rows = rows.map_batches(same, batch_format="pyarrow")
+        case "sort":
+            rows = rows.sort("key")
+        case "group":
+            rows = rows.groupby("key").aggregate(id=jr.Sum("id"))
+
+    if way in ("collect", "to_arrow"):
+        Path(OUTPUT).write_text(str(len(getattr(rows, way)())))
+    else:
+        getattr(rows, way if way.startswith("write_") else "write_parquet")(OUTPUT)
+
+
+def with_peer(trial: Trial) -> None:
+    """Do the same with pyarrow, with DuckDB for sorting and grouping, and with `json` where Python sees each row."""
+    if trial.workload == EMPTY_TASKS:
+        from multiprocessing import Pool
+
+        with Pool() as pool:
+            pool.map(callable, range(int(os.environ["TASKS"])), chunksize=1)
+        return
+
+    data = data_of(trial)
+    _, _, way = trial.workload.partition(".")
+    if way in ("collect", "to_arrow"):
+        table = _dataset(data, "parquet").to_table()
+        Path(OUTPUT).write_text(str(len(table.to_pylist() if way == "collect" else table)))
+        return
+
+    os.mkdir(OUTPUT)
+    if way in ("sort", "group"):
+        import duckdb
+
+        source = f"'{data}/parquet/*.parquet'"
+        query = f"from {source} order by key" if way == "sort" else f"select key, sum(id) id from {source} group by key"
+        duckdb.sql(f"copy ({query}) to '{OUTPUT}/part.parquet'")
+    elif way == "write_delta":
+        from deltalake import write_deltalake
+
+        write_deltalake(OUTPUT, _dataset(data, "parquet").to_table())
+    else:
+        _write_with_arrow(data, way)
+
+
+def _write_with_arrow(data: Path, way: str) -> None:
+    import pyarrow as pa
+    import pyarrow.csv
+    from pyarrow import parquet
+
+    if way == "from_arrow":
+        table = _table_in_memory(data)
+    else:
+        table = _dataset(data, {"read_json": "jsonl", "read_csv": "csv"}.get(way, "parquet")).to_table()
+    if way == "map":
+        batches = [pa.RecordBatch.from_pylist(list(map(same, batch.to_pylist()))) for batch in table.to_batches()]
+        table = pa.Table.from_batches(batches)
+
+    if way == "write_json":
+        with open(f"{OUTPUT}/part.jsonl", "w") as file:
+            for batch in table.to_batches():
+                file.writelines(f"{json.dumps(row)}\n" for row in batch.to_pylist())
+    elif way == "write_csv":
+        pyarrow.csv.write_csv(table, f"{OUTPUT}/part.csv")
+    else:
+        parquet.write_table(table, f"{OUTPUT}/part.parquet")
+
+
+def _dataset(data: Path, format: str) -> Any:
+    import pyarrow.csv
+    import pyarrow.json
+    from pyarrow import dataset
+
+    block_bytes = 4 << 20  # A block must hold a whole record.
+    formats = {
+        "parquet": dataset.ParquetFileFormat(),
+        "csv": dataset.CsvFileFormat(read_options=pyarrow.csv.ReadOptions(block_size=block_bytes)),
+        "jsonl": dataset.JsonFileFormat(read_options=pyarrow.json.ReadOptions(block_size=block_bytes)),
+    }
+    return dataset.dataset(data / format, format=formats[format])
+
+
+def _table_in_memory(data: Path) -> Any:
+    import pyarrow as pa
+
+    return pa.ipc.open_stream(data / "table.arrows").read_all()
