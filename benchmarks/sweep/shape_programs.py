@@ -42,7 +42,7 @@ def with_jobrunner(trial: Trial) -> None:
         case "map":
             rows = rows.map(same)
         case "map_batches":
-            rows = rows.map_batches(same, batch_format="pyarrow")
+            rows = rows.map_batches(same, batch_format="arrow")
         case "sort":
             rows = rows.sort("key")
         case "group":
@@ -66,7 +66,7 @@ def with_peer(trial: Trial) -> None:
     data = data_of(trial)
     _, _, way = trial.workload.partition(".")
     if way in ("collect", "to_arrow"):
-        table = _dataset(data, "parquet").to_table()
+        table = _read(data, "parquet")
         Path(OUTPUT).write_text(str(len(table.to_pylist() if way == "collect" else table)))
         return
 
@@ -80,7 +80,7 @@ def with_peer(trial: Trial) -> None:
     elif way == "write_delta":
         from deltalake import write_deltalake
 
-        write_deltalake(OUTPUT, _dataset(data, "parquet").to_table())
+        write_deltalake(OUTPUT, _read(data, "parquet"))
     else:
         _write_with_arrow(data, way)
 
@@ -93,7 +93,7 @@ def _write_with_arrow(data: Path, way: str) -> None:
     if way == "from_arrow":
         table = _table_in_memory(data)
     else:
-        table = _dataset(data, {"read_json": "jsonl", "read_csv": "csv"}.get(way, "parquet")).to_table()
+        table = _read(data, {"read_json": "jsonl", "read_csv": "csv"}.get(way, "parquet"))
     if way == "map":
         batches = [pa.RecordBatch.from_pylist(list(map(same, batch.to_pylist()))) for batch in table.to_batches()]
         table = pa.Table.from_batches(batches)
@@ -108,18 +108,15 @@ def _write_with_arrow(data: Path, way: str) -> None:
         parquet.write_table(table, f"{OUTPUT}/part.parquet")
 
 
-def _dataset(data: Path, format: str) -> Any:
-    import pyarrow.csv
-    import pyarrow.json
-    from pyarrow import dataset
+def _read(data: Path, format: str) -> Any:
+    import pyarrow as pa
+    from pyarrow import csv, json, parquet
 
-    block_bytes = 4 << 20  # A block must hold a whole record.
-    formats = {
-        "parquet": dataset.ParquetFileFormat(),
-        "csv": dataset.CsvFileFormat(read_options=pyarrow.csv.ReadOptions(block_size=block_bytes)),
-        "jsonl": dataset.JsonFileFormat(read_options=pyarrow.json.ReadOptions(block_size=block_bytes)),
-    }
-    return dataset.dataset(data / format, format=formats[format])
+    if format == "parquet":
+        return parquet.read_table(data / format)
+    module, read = (csv, csv.read_csv) if format == "csv" else (json, json.read_json)
+    options = module.ReadOptions(block_size=4 << 20)  # A block must hold a whole record.
+    return pa.concat_tables(read(path, read_options=options) for path in sorted((data / format).iterdir()))
 
 
 def _table_in_memory(data: Path) -> Any:
