@@ -43,7 +43,7 @@ from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import FileSystem, RealFileSystem, write_atomically
 from jobrunner.support.system.ownership import other_writers
-from jobrunner.support.system.portability import process_alive, process_start_time
+from jobrunner.support.system.portability.process_info import process_alive, process_start_time
 
 CLUSTER_FILE = "cluster.json"
 TOKEN_FILE = "token"

@@ -42,10 +42,10 @@ from jobrunner.protocol.rpc.address import split_address
 from jobrunner.support.errors import ClusterUnavailable, JobrunnerError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
-from jobrunner.support.system import portability
 from jobrunner.support.system.files import VolatileFileSystem, remove_tree
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.imports import fast_imports
+from jobrunner.support.system.portability import process_control, process_info, process_memory
 from jobrunner.support.system.signals import signal_handler
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
 from jobrunner.worker.process.processes import redirect_to_null_except, run_child
@@ -195,7 +195,7 @@ class EmbeddedCluster:
     def is_reusable(self) -> bool:
         """True if the last job is cleaned up, and the cluster can run another job."""
         is_running = self._watcher is not None and self._watcher.is_alive() and not self._is_stopped
-        is_running = is_running and all(map(portability.process_alive, self._pids))
+        is_running = is_running and all(map(process_info.process_alive, self._pids))
         is_running = is_running and (self.ray_workers is None or self.ray_workers.scaler.is_alive)
         return is_running and self._is_between_jobs and self._job_count < _JOBS_MAX and not self.is_deleted
 
@@ -298,7 +298,7 @@ class EmbeddedLauncher:
 
     def discard(self) -> None:
         """Terminate the supervisor and the fork server without starting a cluster."""
-        portability.send_signal(self._pids, signal.SIGKILL)
+        process_control.send_signal(self._pids, signal.SIGKILL)
         _stop_supervisor(self._supervisor, self._pids)
 
 
@@ -323,8 +323,8 @@ def prefork_embedded(*, shares_hash_seed: bool, has_workers: bool = True) -> Emb
     With `shares_hash_seed`, tasks are forks of this process if that is safe, and so inherit its modules too.
     """
     fork_server = take_fork_server(shares_hash_seed=shares_hash_seed) if has_workers else None
-    may_fork = shares_hash_seed or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
-    if may_fork and portability.can_fork():
+    may_fork = shares_hash_seed or process_memory.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
+    if may_fork and process_control.can_fork():
         with fast_imports():
             import_shared_modules()
             _import_for_rpc()
@@ -333,7 +333,7 @@ def prefork_embedded(*, shares_hash_seed: bool, has_workers: bool = True) -> Emb
                 _import_for_daemons()
     command_end, supervisor_end = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, supervisor_end, fork_server, shares_hash_seed, os.getpid()))
-    pid = portability.start_process(main, close=[command_end], may_fork=may_fork)
+    pid = process_control.start_process(main, close=[command_end], may_fork=may_fork)
     supervisor_end.close()
     if fork_server is None:
         return EmbeddedLauncher(command_end, [pid])
@@ -448,7 +448,7 @@ class _Supervisor:
             self._fork(child)
 
     def _fork(self, child: _Child) -> None:
-        die_with_parent = portability.parent_death_hook()
+        die_with_parent = process_control.parent_death_hook()
         pid = os.fork()
         if pid == 0:
 

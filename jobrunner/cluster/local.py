@@ -43,7 +43,7 @@ from jobrunner.support.errors import (
 from jobrunner.support.settings.cluster_file import NONE_NAMED, NamedSettings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.hash_seed import environment_with_hash_seed
-from jobrunner.support.system.portability import process_start_time
+from jobrunner.support.system.portability.process_info import process_start_time
 
 _POLL_S = 0.05
 _STOP_GRACE_S = 10.0  # Grace period between SIGTERM and SIGKILL.

@@ -16,8 +16,8 @@ import msgspec
 from jobrunner.engine.shipping.distributions import Installation, read_installation
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.support.errors import SpecError
-from jobrunner.support.system import portability
 from jobrunner.support.system.imports import fast_imports
+from jobrunner.support.system.portability import process_control, process_info
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
@@ -41,7 +41,7 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
             directory=directory,
             temporary_directory=tempfile.gettempdir(),
             packages=read_installation(),
-            attributes=portability.inherited_attributes(),
+            attributes=process_info.inherited_attributes(),
         )
 
 
@@ -93,7 +93,7 @@ def take_fork_server(*, shares_hash_seed: bool) -> ForkServerHandle:
 def _start(shares_hash_seed: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
     # A module that a worker is importing must not start a cluster.
     refuse_during_import()
-    if shares_hash_seed and portability.can_fork():
+    if shares_hash_seed and process_control.can_fork():
         with fast_imports():
             import_shared_modules()
     return start_fork_server(one_job=True, may_fork=shares_hash_seed, preload=preload)

@@ -37,7 +37,7 @@ from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.system.files import remove_tree, write_atomically
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability.process_info import process_alive
 
 _PREFIX = "jobrunner-"
 _RESULT_PREFIX = f"{_PREFIX}result-"

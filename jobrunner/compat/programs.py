@@ -23,7 +23,7 @@ from jobrunner.compat.lines import whole_lines, with_newlines
 from jobrunner.compat.workspace import Workspace  # An attempt's directories, environment and cleanup callbacks.
 from jobrunner.protocol.secret_masking import mask_command
 from jobrunner.support.errors import TaskError
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_control, process_info
 
 _READ_BYTES = 1 << 20
 
@@ -91,7 +91,7 @@ class _ProgramRun:
         self._selector.register(self._stdin, selectors.EVENT_WRITE)
         self._selector.register(self._stdout, selectors.EVENT_READ)
         self._selector.register(stderr, selectors.EVENT_READ)
-        self._pipe_bytes = min(portability.enlarge_pipe(pipe.fileno()) for pipe in pipes)
+        self._pipe_bytes = min(process_control.enlarge_pipe(pipe.fileno()) for pipe in pipes)
 
     def _start(self) -> "subprocess.Popen[bytes]":
         workspace = self._workspace
@@ -112,7 +112,7 @@ class _ProgramRun:
                 cwd=workspace.directory,
                 env=environment,
                 process_group=0,
-                preexec_fn=portability.parent_death_hook(),  # noqa: PLW1509 - the hook takes no locks
+                preexec_fn=process_control.parent_death_hook(),  # noqa: PLW1509 - the hook takes no locks
             )
 
         try:
@@ -210,7 +210,7 @@ class _ProgramRun:
 
     def _has_ended(self) -> bool:
         if not self._group_has_ended and self._process.poll() is not None:
-            self._group_has_ended = not portability.group_alive(self._process.pid)
+            self._group_has_ended = not process_info.group_alive(self._process.pid)
         return self._group_has_ended
 
     def _check_for_hang(self, idle_s: float) -> None:

@@ -7,7 +7,7 @@ from jobrunner.protocol.rpc.address import ip_of
 from jobrunner.protocol.values import HostInfo
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings, WebSection
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import machine_info
 
 
 @cache
@@ -16,12 +16,12 @@ def this_host() -> HostInfo:
 
     Both are empty if the system does not provide them.
     """
-    return HostInfo(socket.gethostname(), *portability.pid_space())
+    return HostInfo(socket.gethostname(), *machine_info.pid_space())
 
 
 def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = None) -> int:
     """Return the number of slots per worker: `slots` or `worker.slots` if set, else CPUs per worker, at least 1."""
-    return slots or settings.worker.slots or max(1, portability.cpu_count() // max(1, workers))
+    return slots or settings.worker.slots or max(1, machine_info.cpu_count() // max(1, workers))
 
 
 def is_loopback(host: str) -> bool:

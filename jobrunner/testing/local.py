@@ -19,7 +19,8 @@ from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import remove_tree
-from jobrunner.support.system.portability import descendants, send_signal
+from jobrunner.support.system.portability.process_control import send_signal
+from jobrunner.support.system.portability.process_info import descendants
 
 # Total for all daemons, since many tools truncate the output of failed tests.
 _LOGS_BYTES_MAX = 8_000

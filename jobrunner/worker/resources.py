@@ -14,12 +14,11 @@ from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Token
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import (
-    cpu_count,
-    machine_bytes,
+from jobrunner.support.system.portability.machine_info import cpu_count, machine_bytes
+from jobrunner.support.system.portability.process_info import recent_children
+from jobrunner.support.system.portability.process_memory import (
     private_bytes,
     proportional_bytes,
-    recent_children,
     shared_bytes,
     writable_shared_bytes,
 )

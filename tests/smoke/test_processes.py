@@ -10,13 +10,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_info, selection
 from jobrunner.testing.local import wait_until
 
 PARENT = """
 import subprocess, sys
-from jobrunner.support.system import portability
-print(subprocess.Popen(["sleep", "600"], process_group=0, preexec_fn=portability.parent_death_hook()).pid, flush=True)
+from jobrunner.support.system.portability import process_control
+hook = process_control.parent_death_hook()
+print(subprocess.Popen(["sleep", "600"], process_group=0, preexec_fn=hook).pid, flush=True)
 sys.stdin.read()
 """
 JOB = """
@@ -54,11 +55,11 @@ def processes() -> Iterator[list[psutil.Process]]:
 def test_stopped_child_dies_with_its_parent_after_exec(processes: list[psutil.Process]) -> None:
     with subprocess.Popen([sys.executable, "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         processes.append(child := psutil.Process(int(parent.stdout.readline())))
-        assert portability.process_alive(child.pid) and portability.descendants(parent.pid) == [child.pid]
+        assert process_info.process_alive(child.pid) and process_info.descendants(parent.pid) == [child.pid]
         child.suspend()
         parent.kill()
     wait_until(lambda: is_gone(child), what="the child to exit")
-    assert not portability.process_alive(child.pid)
+    assert not process_info.process_alive(child.pid)
 
 
 @pytest.mark.parametrize("victims", ["command", "command and its children"])
@@ -83,16 +84,17 @@ def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Pro
         finally:
             run.kill()
     # The kernel kills only direct children.
-    spared = helper if portability.LINUX and victims != "command" else 0
+    spared = helper if selection.LINUX and victims != "command" else 0
     wait_until(lambda: all(is_gone(each) for each in processes if each.pid != spared), what="all processes to exit")
 
 
 def test_new_processes_hash_strings_identically() -> None:
     """A task that is retried on another worker must iterate over a set in the same order."""
     code = (
-        "import os; from functools import partial; from jobrunner.support.system import portability\n"
+        "import os; from functools import partial\n"
+        "from jobrunner.support.system.portability import process_control\n"
         'main = partial(exec, \'import os; os.write(1, b"%d " % hash("key")); os._exit(0)\', {})\n'
-        "for _ in range(2): os.waitpid(portability.start_process(main), 0)"
+        "for _ in range(2): os.waitpid(process_control.start_process(main), 0)"
     )
     env = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
     first, second = subprocess.check_output([sys.executable, "-c", code], env=env).split()
@@ -126,14 +128,14 @@ def test_job_runs_while_another_thread_holds_a_lock(tmp_path: Path) -> None:
     assert subprocess.check_output([sys.executable, "main.py"], cwd=tmp_path, text=True).split() == ["a", "2"]
 
 
-@pytest.mark.skipif(not portability.LINUX, reason="only Linux forks")
+@pytest.mark.skipif(not selection.LINUX, reason="only Linux forks")
 def test_threads_of_native_libraries_prevent_forks_unless_known_to_be_safe() -> None:
     code = (
-        "import ctypes, numpy, pyarrow; from jobrunner.support.system import portability\n"
-        "print(portability.can_fork())\n"
+        "import ctypes, numpy, pyarrow; from jobrunner.support.system.portability import process_control\n"
+        "print(process_control.can_fork())\n"
         "libc, thread = ctypes.CDLL(None), ctypes.c_ulong()\n"
         "libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)\n"
-        "libc.pthread_setname_np(thread, b'some-runtime'); print(portability.can_fork())"
+        "libc.pthread_setname_np(thread, b'some-runtime'); print(process_control.can_fork())"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["True", "False"]
 

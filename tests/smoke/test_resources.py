@@ -9,7 +9,7 @@ import pytest
 from threadpoolctl import threadpool_info
 
 from jobrunner import Job, from_items, open_output, task
-from jobrunner.support.system.portability import cpu_count
+from jobrunner.support.system.portability.machine_info import cpu_count
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES

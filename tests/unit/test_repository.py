@@ -27,7 +27,7 @@ LINUX_NAMES = re.compile(
     r"CLOCK_BOOTTIME|E(REMOTEIO|UCLEAN|NOMEDIUM|NOKEY|BADFD)|linux|psutil|ctypes|fork"
 )
 LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last alternative matches abstract socket names.
-# These fork only in descendants of `portability.start_process`, and without Linux only before they load user code.
+# These fork only in descendants of `process_control.start_process`, and without Linux only before they load user code.
 LINUX_ALLOWED = {
     "cluster/embedded.py": {"fork"},
     "support/system/forker.py": {"fork"},
@@ -171,9 +171,8 @@ def linux_uses(nodes: list[ast.AST]) -> set[str]:
 @pytest.mark.long
 def test_only_system_module_needs_linux(modules: Modules) -> None:
     uses = {name: linux_uses(nodes) for name, nodes in modules.items()}
-    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop(
-        "support/system/portability.py"
-    )
+    portable = [uses.pop(name) for name in list(uses) if name.startswith("support/system/portability/")]
+    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= set().union(*portable)
     assert {name: words for name, words in uses.items() if words} == LINUX_ALLOWED
 
 

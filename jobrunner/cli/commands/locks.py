@@ -17,7 +17,7 @@ from jobrunner.cli.options import JsonOpt, takes_cluster
 from jobrunner.cli.output.formatting import locks_text, to_json
 from jobrunner.client.remote.lease import LeaseState
 from jobrunner.support.errors import LockLost, SpecError
-from jobrunner.support.system.portability import group_death_hook, kill_group, reap_child
+from jobrunner.support.system.portability.process_control import group_death_hook, kill_group, reap_child
 from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:

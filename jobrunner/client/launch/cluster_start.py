@@ -23,7 +23,8 @@ from jobrunner.protocol.run_options import (
 from jobrunner.support.system.gc_pause import freeze_objects
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.imports import fast_imports
-from jobrunner.support.system.portability import can_fork, has_open_output
+from jobrunner.support.system.portability.process_control import can_fork
+from jobrunner.support.system.portability.process_info import has_open_output
 from jobrunner.support.system.streams import reopen_closed_streams
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ from jobrunner.protocol.locks import (
 from jobrunner.protocol.messages import Ack
 from jobrunner.support.errors import ClusterUnavailable, JobrunnerError, LockLost, RequestRefused, SessionEnded
 from jobrunner.support.ids import ClientId, Token
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import machine_info
 
 _POLL_S = 0.02
 _CLOSE_WAIT_S = 2.0
@@ -47,7 +47,7 @@ def lease_now() -> float:
 
     The masters keep running while this machine is suspended, so leases must continue to expire.
     """
-    return portability.uptime()
+    return machine_info.uptime()
 
 
 def owner_name() -> str:

@@ -13,7 +13,7 @@ from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.variables import resolve_env, temporary_variables
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import machine_bytes
+from jobrunner.support.system.portability.machine_info import machine_bytes
 
 if TYPE_CHECKING:
     from jobrunner.engine.resume.submitter.resumption import Resumption

@@ -46,7 +46,7 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import make_directories, remove_tree
 from jobrunner.support.system.hash_seed import environment_with_hash_seed
 from jobrunner.support.system.ownership import other_writers_along
-from jobrunner.support.system.portability import parent_death_hook
+from jobrunner.support.system.portability.process_control import parent_death_hook
 
 _CERTIFICATES = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem"}  # File names by setting.
 # The exit statuses of a master that a restart would only repeat.

@@ -34,7 +34,8 @@ from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.extras import install_command
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
-from jobrunner.support.system.portability import cpu_count, process_alive, process_start_time
+from jobrunner.support.system.portability.machine_info import cpu_count
+from jobrunner.support.system.portability.process_info import process_alive, process_start_time
 
 # Their classes are created at run time.
 ProtobufMessage = Any

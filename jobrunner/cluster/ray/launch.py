@@ -39,7 +39,7 @@ from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.settings.cluster_file import NONE_NAMED, NamedSettings, dump_toml
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import process_start_time
+from jobrunner.support.system.portability.process_info import process_start_time
 
 _STOP_TIMEOUT_S = 20.0
 

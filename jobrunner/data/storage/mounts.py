@@ -7,7 +7,7 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
-from jobrunner.support.system.portability import MOUNTS
+from jobrunner.support.system.portability.selection import MOUNTS
 
 LOCAL_DISKS = frozenset(
     {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",

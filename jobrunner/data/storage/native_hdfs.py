@@ -17,7 +17,7 @@ from hdfs_native import AclEntry
 from hdfs_native.fsspec import BaseFileSystem
 
 from jobrunner.data.storage.retries import TransientError, send
-from jobrunner.support.system.portability import REMOTE_IO_ERROR
+from jobrunner.support.system.portability.selection import REMOTE_IO_ERROR
 
 # Hadoop's defaults.
 _RPC_PORT = 8020

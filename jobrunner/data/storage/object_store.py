@@ -26,7 +26,7 @@ from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.retries import send
 from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.errors import CommitRefused, JobrunnerError
-from jobrunner.support.system.portability import REMOTE_IO_ERROR
+from jobrunner.support.system.portability.selection import REMOTE_IO_ERROR
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem

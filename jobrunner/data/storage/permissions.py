@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from jobrunner.data.storage.protection import protect, read_protection
 from jobrunner.data.storage.temporary import is_temporary_directory
 from jobrunner.support.system.files import RealFileSystem, write_atomically
-from jobrunner.support.system.portability import has_acl
+from jobrunner.support.system.portability.files_and_sockets import has_acl
 
 # The umask narrows them.
 FILE_MODE = 0o666

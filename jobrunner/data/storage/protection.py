@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.support.system.portability import read_acl, write_acl
+from jobrunner.support.system.portability.files_and_sockets import read_acl, write_acl
 
 _ALL_READ = stat.S_IRGRP | stat.S_IROTH
 

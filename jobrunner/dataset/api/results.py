@@ -87,7 +87,8 @@ from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import encode_param, sets_in
-from jobrunner.support.system.portability import machine_bytes, private_bytes
+from jobrunner.support.system.portability.machine_info import machine_bytes
+from jobrunner.support.system.portability.process_memory import private_bytes
 from jobrunner.support.system.time_limit import OutOfTime, time_limit
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.resume.task.opened_files import callers, is_library
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.protocol.secret_masking import is_credential
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import selection
 
 # These modules of the standard library open a file on behalf of their caller.
 _OPENER = re.compile(
@@ -51,7 +51,7 @@ class FileRule:
             return False
 
         real = os.path.realpath(path)
-        if is_installed(real) or real.startswith(portability.KERNEL_DIRECTORIES) or not os.path.isfile(real):
+        if is_installed(real) or real.startswith(selection.KERNEL_DIRECTORIES) or not os.path.isfile(real):
             return False
         # This also notices an edit while the job runs, and a worker with another version.
         if digests := self._covered.digests.get(os.path.basename(real)):

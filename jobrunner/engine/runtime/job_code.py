@@ -51,7 +51,7 @@ from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import NonRetryableError
 from jobrunner.support.spec.plan_values import files_among
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_info
 from jobrunner.support.system.resource_trackers import detach_resource_trackers
 
 _INHERITED_MODULES = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
@@ -194,7 +194,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     # Otherwise each child of a pool would import jobrunner and Arrow itself.
     multiprocessing.set_forkserver_preload([__name__])
 
-    open_before_import = portability.open_files()
+    open_before_import = process_info.open_files()
     side_files_directory = ""
     if bundle.files:
         side_files_directory = os.getcwd()
@@ -218,7 +218,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         plan_file=plan_file,
         functions=functions,
         stateful=stateful,
-        open_files=len(portability.open_files() - open_before_import),
+        open_files=len(process_info.open_files() - open_before_import),
         reuse_processes=bundle.reuse_processes,
     )
 

@@ -9,7 +9,7 @@ from functools import cache, cached_property
 from multiprocessing import util
 
 from jobrunner.support.system.files import make_directories, remove_tree
-from jobrunner.support.system.portability import short_path
+from jobrunner.support.system.portability.process_info import short_path
 
 # Libraries such as multiprocessing create Unix sockets below TMPDIR, and a socket's path has at most 107 bytes.
 _ROOT_BYTES_MAX = 56

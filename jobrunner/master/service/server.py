@@ -82,7 +82,7 @@ from jobrunner.support.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.system.clock import SystemClock, wall_ms
 from jobrunner.support.system.gc_pause import gc_paused
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability.process_info import process_alive
 
 # --- failpoints: where a test can kill or pause the leader after a job's key commands --------------------------------
 

@@ -45,8 +45,8 @@ from jobrunner.support.errors import (
     SpecError,
 )
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system import portability
 from jobrunner.support.system.clock import Clock, SystemClock
+from jobrunner.support.system.portability import files_and_sockets
 
 logger = logging.getLogger(__name__)
 
@@ -513,4 +513,4 @@ def _limit_unacknowledged(transport: asyncio.BaseTransport, timeout_ms: int) -> 
     if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
         # Already closed; the reader will detect that.
         with contextlib.suppress(OSError):
-            portability.limit_unacknowledged(sock, timeout_ms)
+            files_and_sockets.limit_unacknowledged(sock, timeout_ms)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.protocol.rpc.address import ip_of
 from jobrunner.protocol.rpc.tokens import claims_of
-from jobrunner.support.system.portability import SocketAddress, peer_uid
+from jobrunner.support.system.portability.files_and_sockets import SocketAddress, peer_uid
 
 # Slots do not need asyncio, which is slow to import.
 if TYPE_CHECKING:

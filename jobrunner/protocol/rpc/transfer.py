@@ -27,7 +27,7 @@ from jobrunner.support.encoding.lz4_blocks import compress_lz4, decompress_lz4
 from jobrunner.support.errors import ClusterUnavailable, CorruptData, RequestRefused
 from jobrunner.support.ids import Hash, JobId
 from jobrunner.support.system.files import TEMPORARY, name_in_errors
-from jobrunner.support.system.portability import sync_data
+from jobrunner.support.system.portability.files_and_sockets import sync_data
 
 DIRECTORY = "blobs"  # In a master's directory.
 PATH = "/large-blobs"  # The path of the masters' stream for these transfers.

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from jobrunner.protocol.rpc.channel import BadFrame, OpeningResponse
-from jobrunner.support.system.portability import delivered_bytes
+from jobrunner.support.system.portability.files_and_sockets import delivered_bytes
 
 LENGTH_BYTES = 4
 

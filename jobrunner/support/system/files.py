@@ -19,7 +19,7 @@ from threading import get_ident
 from typing import Any, Protocol, TypeVar
 
 from jobrunner.support.system.disk_limit import claim_space
-from jobrunner.support.system.portability import sync_data
+from jobrunner.support.system.portability.files_and_sockets import sync_data
 
 _BUFFER_BYTES = 1 << 18
 

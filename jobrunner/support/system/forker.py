@@ -10,7 +10,7 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle, send_handle
 
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_control, process_info
 
 
 class Forker:
@@ -43,8 +43,8 @@ class Forker:
         """Kill a running child and its descendants."""
         pids = [pid]
         for parent in pids:  # Also visits the children that this loop appends.
-            pids += portability.except_trackers(portability.recent_children(parent))
-            portability.send_signal([parent], signal.SIGKILL)
+            pids += process_control.except_trackers(process_info.recent_children(parent))
+            process_control.send_signal([parent], signal.SIGKILL)
         self._control.send((pid, 0))
         self._control.recv()
 
@@ -68,19 +68,19 @@ def _serve(control: Connection, main: Callable[[Connection], None]) -> None:
 
 def _kill_orphans(children: set[int]) -> None:
     """Kill what dead children have left behind. The living ones adopt their own orphans."""
-    while orphans := portability.except_trackers(set(portability.children()) - children):
-        portability.send_signal(orphans, signal.SIGKILL)
+    while orphans := process_control.except_trackers(set(process_info.children()) - children):
+        process_control.send_signal(orphans, signal.SIGKILL)
         for pid in orphans:
             os.waitpid(pid, 0)
 
 
 def _fork(main: Callable[[], None], to_close: Iterable[Connection | socket.socket]) -> int:
-    die_with_parent = portability.parent_death_hook()
+    die_with_parent = process_control.parent_death_hook()
     if pid := os.fork():
         return pid
     try:
         die_with_parent()
-        portability.adopt_orphans()
+        process_control.adopt_orphans()
         for connection in to_close:
             connection.close()
 

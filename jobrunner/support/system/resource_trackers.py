@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Sequence
 from multiprocessing import util
 
-from jobrunner.support.system.portability import TRACKER_COMMAND
+from jobrunner.support.system.portability.process_control import TRACKER_COMMAND
 
 _spawn = util.spawnv_passfds
 
@@ -17,7 +17,7 @@ _trackers: list[subprocess.Popen[bytes]] = []
 
 
 def detach_resource_trackers() -> None:
-    """Start all later trackers outside this process's group. See also `portability.except_trackers`."""
+    """Start all later trackers outside this process's group. See also `process_control.except_trackers`."""
     vars(util)["spawnv_passfds"] = _spawn_detaching_trackers
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 from jobrunner.engine.runtime import ipc
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import files_and_sockets
 from jobrunner.worker.logs.capture import AttemptLog, StreamLog
 
 _READ_BYTES = 262_144
@@ -117,7 +117,7 @@ class AttemptSocket:
     """
 
     def __init__(self) -> None:
-        self._agent_end, self._slot_end = portability.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
+        self._agent_end, self._slot_end = files_and_sockets.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
 
     def duplicate_slot_end(self) -> int:
         return os.dup(self._slot_end.fileno())

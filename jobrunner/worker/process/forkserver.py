@@ -32,8 +32,8 @@ import msgspec
 
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.runtime import ipc
-from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.portability import machine_info, process_control, process_info
 from jobrunner.support.system.streams import flush_stdio
 from jobrunner.worker.process import processes
 from jobrunner.worker.process.pandas_server import InheritedPandas
@@ -84,7 +84,7 @@ def start_fork_server(
     """
     agent_end, server_end = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, server_end, preload))
-    pid = portability.start_process(main, may_fork=may_fork)
+    pid = process_control.start_process(main, may_fork=may_fork)
     server_end.close()
     return ForkServerHandle(agent_end, pid, one_job)
 
@@ -133,7 +133,7 @@ class ForkServer:
         selector = selectors.DefaultSelector()
         selector.register(self.agent.socket, selectors.EVENT_READ, self._handle_requests)
         selector.register(self._wakeup_reader, selectors.EVENT_READ, self._drain)
-        agent_pidfd = portability.open_pid(agent_pid)
+        agent_pidfd = process_control.open_pid(agent_pid)
         if agent_pidfd is not None:
             # False ends the loop.
             selector.register(agent_pidfd, selectors.EVENT_READ, lambda: False)
@@ -153,7 +153,7 @@ class ForkServer:
         `leaves_orphans` means that the child runs user code whose orphans are reparented to this process.
         """
         try:
-            die_with_parent = portability.parent_death_hook()
+            die_with_parent = process_control.parent_death_hook()
             pid = os.fork()
         except OSError as error:
             # The machine or container has reached its process limit.
@@ -187,7 +187,7 @@ class ForkServer:
 
     def keep_helpers(self) -> None:
         """Exempt processes started at import from orphan cleanup, because they belong to the job, not to a slot."""
-        self._helpers = frozenset(portability.children()) - set(self._pids.values())
+        self._helpers = frozenset(process_info.children()) - set(self._pids.values())
 
     def _handle_requests(self) -> bool:
         """Handle the agent's requests. Return False if the agent has exited."""
@@ -198,7 +198,7 @@ class ForkServer:
         for request in requests or ():
             if isinstance(request, ipc.KillChild):
                 if request.child in self._pids:
-                    portability.kill_group(self._pids[request.child])
+                    process_control.kill_group(self._pids[request.child])
             elif isinstance(request, ipc.WarnChild):
                 if request.child in self._pids:
                     os.kill(self._pids[request.child], MEMORY_SIGNAL)
@@ -228,20 +228,20 @@ class ForkServer:
                 with contextlib.suppress(OSError):
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
-            orphans = set(portability.children()) - self._helpers - set(self._pids.values())
-            portability.send_signal(portability.except_trackers(orphans), signal.SIGKILL)
+            orphans = set(process_info.children()) - self._helpers - set(self._pids.values())
+            process_control.send_signal(process_control.except_trackers(orphans), signal.SIGKILL)
 
     def _kill_all(self) -> None:
         for pid in self._pids.values():
-            portability.kill_group(pid)
+            process_control.kill_group(pid)
 
         # Orphans of killed processes are reparented here and may have children too. Resource trackers then exit.
         deadline = time.monotonic() + _CLEANUP_S
-        while (survivors := portability.children()) and time.monotonic() < deadline:
-            portability.send_signal(portability.except_trackers(survivors), signal.SIGKILL)
+        while (survivors := process_info.children()) and time.monotonic() < deadline:
+            process_control.send_signal(process_control.except_trackers(survivors), signal.SIGKILL)
             time.sleep(_CLEANUP_POLL_S)
             processes.reap()
-        portability.send_signal(survivors, signal.SIGKILL)
+        process_control.send_signal(survivors, signal.SIGKILL)
 
 
 # --- the base fork server ---------------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class ForkServer:
 
 def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
     processes.begin_child([sock.fileno()])
-    portability.adopt_orphans()
+    process_control.adopt_orphans()
     processes.keep_freed_memory()
     _limit_threads()
 
@@ -280,7 +280,7 @@ def _import_numpy() -> None:
     spec = find_spec("numpy")
     is_wheel = spec is not None and os.path.isdir(os.path.dirname(spec.origin or "") + ".libs")
     is_users_choice = _NUMPY_DISABLED in os.environ or "NPY_ENABLE_CPU_FEATURES" in os.environ
-    if not is_wheel or is_users_choice or not portability.is_zen_4():
+    if not is_wheel or is_users_choice or not machine_info.is_zen_4():
         return
     os.environ[_NUMPY_DISABLED] = _AVX_512
     try:
@@ -362,7 +362,7 @@ def _serve_job(
     sock: socket.socket, agent_pid: int, pandas: InheritedPandas | None, *received: ipc.ToForkServer
 ) -> None:
     processes.begin_child([sock.fileno()])
-    portability.adopt_orphans()
+    process_control.adopt_orphans()
     open_stdio()
     code: JobCode | None = None
 
@@ -395,7 +395,7 @@ def _enter_environment(code_file: str, *, restart: Callable[[], None], on_instal
 
 
 def _restart_interpreter(main: Callable[[], None]) -> None:
-    portability.restart_process(partial(processes.run_child, partial(_restarted_main, main)))
+    process_control.restart_process(partial(processes.run_child, partial(_restarted_main, main)))
 
 
 def _version_of_file(path: str) -> tuple[int, int] | None:
@@ -436,7 +436,7 @@ def _import_job(
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
         _limit_time(request.import_timeout_ms / 1000)
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(portability.thread_count(), code.open_files)
+        result = ipc.ModulesImported(process_info.thread_count(), code.open_files)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)

@@ -24,7 +24,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.shipping.distributions import Installation, read_installation
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.ids import JobId
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import selection
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 from jobrunner.worker.logs.capture import AttemptLog
 from jobrunner.worker.process.child_io import AttemptSocket, ChildLink, ChildOutput, MakeLog
@@ -224,9 +224,9 @@ class Pool:
             return
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
-            if message.threads <= 1 and not message.open_files and portability.CAN_FORK_USER_CODE:
+            if message.threads <= 1 and not message.open_files and selection.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
-            elif portability.CAN_FORK_USER_CODE:
+            elif selection.CAN_FORK_USER_CODE:
                 reason = "leave files or connections open at import"
                 if message.threads > 1:
                     reason = f"start threads at import ({message.threads} run)"
@@ -257,7 +257,7 @@ class Pool:
         """Return the pandas server if a new job may inherit pandas, and else the base fork server."""
         if self._pandas_installation is not None and self._pandas_installation != read_installation():
             self.forget_pandas()
-        if self._pandas_installation is None or request.has_requirements or not portability.CAN_FORK_USER_CODE:
+        if self._pandas_installation is None or request.has_requirements or not selection.CAN_FORK_USER_CODE:
             return self._base
 
         if self._pandas_server is None:

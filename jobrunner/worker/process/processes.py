@@ -19,7 +19,7 @@ from types import FrameType
 
 import msgspec
 
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_control, process_info, process_memory
 from jobrunner.support.system.streams import flush_stdio
 
 _HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default buffer size.
@@ -54,12 +54,12 @@ def keep_freed_memory(limit: int = 0) -> None:
     Attempts allocate and free thousands of large arrays. By default glibc returns each one to the kernel, which must
     then zero the pages again. This slows down vectorized maps considerably.
     """
-    portability.retain_freed_memory(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
+    process_memory.retain_freed_memory(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
 
 
 def return_freed_memory() -> None:
     """Release the freed memory retained by malloc and Arrow to the operating system."""
-    portability.trim_heap()
+    process_memory.trim_heap()
     arrow = sys.modules.get("pyarrow")
     if arrow is not None:
         arrow.default_memory_pool().release_unused()
@@ -135,13 +135,13 @@ def close_all_but(keep: Iterable[int]) -> None:
     for fd in sorted_fds:
         os.closerange(low, fd)
         low = fd + 1
-    os.closerange(low, portability.descriptor_upper_bound())
+    os.closerange(low, process_info.descriptor_upper_bound())
 
 
 def redirect_to_null_except(keep: list[int]) -> None:
     """Redirect every open descriptor above 2 that is not in `keep` to /dev/null, so that its number is not reused."""
     null = os.open(os.devnull, os.O_RDWR)
-    for fd in range(3, portability.descriptor_upper_bound()):
+    for fd in range(3, process_info.descriptor_upper_bound()):
         if fd != null and fd not in keep:
             with contextlib.suppress(OSError):
                 # Raises OSError for an unused number, which stays unused.
@@ -154,7 +154,7 @@ def reap() -> list[ExitStatus]:
     """Reap every dead child, and kill the rest of its group."""
     exits: list[ExitStatus] = []
     with contextlib.suppress(ChildProcessError):
-        while dead := portability.reap_child():
+        while dead := process_control.reap_child():
             # A negative status is the number of a signal.
             pid, status = dead
             exits.append(ExitStatus(pid, max(status, 0), max(-status, 0)))

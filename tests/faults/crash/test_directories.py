@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from jobrunner import Client
 from jobrunner.cluster.directory import ClusterDir, add_worker, free_ports
 from jobrunner.support.settings.cluster_file import dump_toml
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability.process_info import process_alive
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import make_text, read_counts
 from tests.support.jobs.crash_jobs import slow_reduce, wordcount

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.system.portability import descendants, process_alive
+from jobrunner.support.system.portability.process_info import descendants, process_alive
 from jobrunner.testing.local import wait_until
 
 JOB = """

@@ -18,7 +18,7 @@ import pytest
 from jobrunner.master.state.commands import EndSession
 from jobrunner.protocol.status import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
-from jobrunner.support.system.portability import descendants, process_alive
+from jobrunner.support.system.portability.process_info import descendants, process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import (
     SETTINGS,

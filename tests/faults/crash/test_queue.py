@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.protocol.client import JobState
-from jobrunner.support.system.portability import descendants
+from jobrunner.support.system.portability.process_info import descendants
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for, make_text, read_counts
 from tests.support.jobs.crash_jobs import wordcount

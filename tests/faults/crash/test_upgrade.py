@@ -8,7 +8,7 @@ from pathlib import Path
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.support.errors import LogTooNew
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability.process_info import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 

@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.settings.loader import checked_settings
-from jobrunner.support.system.portability import process_start_time
+from jobrunner.support.system.portability.process_info import process_start_time
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.linearizability.checker import Operation, check
 from tests.faults.linearizability.client import STOP

@@ -15,7 +15,7 @@ from jobrunner.compat.command_line import CommandLine
 from jobrunner.compat.steps import SideFiles
 from jobrunner.compat.streaming import streaming_job
 from jobrunner.support.errors import TaskError
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability.process_info import process_alive
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 

@@ -19,7 +19,8 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.support.system.portability import LINUX, process_alive
+from jobrunner.support.system.portability.process_info import process_alive
+from jobrunner.support.system.portability.selection import LINUX
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES

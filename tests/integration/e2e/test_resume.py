@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import open_output
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability.process_info import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 
 JOB = """

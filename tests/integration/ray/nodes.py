@@ -216,6 +216,6 @@ def ask_ray(address: str, code: str) -> str:
 
 def gone(pids: list[int]) -> Callable[[], bool]:
     """Return a condition that holds once all these processes have exited, counting zombies as exited."""
-    from jobrunner.support.system.portability import process_alive
+    from jobrunner.support.system.portability.process_info import process_alive
 
     return lambda: not any(process_alive(pid) for pid in pids)

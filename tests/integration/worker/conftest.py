@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_control, selection
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
@@ -13,7 +13,7 @@ def fork_server() -> Iterator[ForkServerHandle]:
     """Start a base fork server for the duration of one test."""
     # The thread of pytest-xdist is harmless, and forks are much faster.
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(portability, "can_fork", lambda: portability.LINUX)
+        patch.setattr(process_control, "can_fork", lambda: selection.LINUX)
         handle = start_fork_server()
     yield handle
     handle.close()

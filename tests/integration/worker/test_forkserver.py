@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from jobrunner.engine.runtime import ipc
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import machine_info
 from jobrunner.worker.process.forkserver import ForkServer
 
 RAN_UVLOOP = """
@@ -88,10 +88,10 @@ def test_fork_failure_is_reported_and_fork_server_survives(monkeypatch: pytest.M
 
 IMPORTS_NUMPY = """
 import os, sys
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import machine_info
 from jobrunner.worker.process import forkserver
 
-portability._CPUS = sys.argv[1]
+machine_info._CPUS = sys.argv[1]
 forkserver._import_numpy()
 from numpy._core._multiarray_umath import __cpu_features__ as has
 print(has.get("X86_V4", has["AVX512_SKX"]), "NPY_DISABLE_CPU_FEATURES" in os.environ)
@@ -112,5 +112,5 @@ def test_other_cpus_are_not_zen_4(
     vendor: str, family: int, flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cpus").write_text(f"vendor_id\t: {vendor}\ncpu family\t: {family}\nflags\t\t: {flags}\n\n")
-    monkeypatch.setattr(portability, "_CPUS", tmp_path / "cpus")
-    assert not portability.is_zen_4()
+    monkeypatch.setattr(machine_info, "_CPUS", tmp_path / "cpus")
+    assert not machine_info.is_zen_4()

@@ -18,7 +18,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import AttemptFailure, MapResult
 from jobrunner.support.ids import Token
-from jobrunner.support.system.portability import machine_bytes
+from jobrunner.support.system.portability.machine_info import machine_bytes
 from jobrunner.worker import resources
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.resources import GRACE_S, MemoryWatch, WatchedAttempt

@@ -11,7 +11,7 @@ from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.master.state.commands import AnyCommand, decode_entry
 from jobrunner.protocol.client import JobState
 from jobrunner.support.failpoints import NAMES
-from jobrunner.support.system.portability import descendants
+from jobrunner.support.system.portability.process_info import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import committed_entries
 

@@ -24,8 +24,8 @@ from functools import cache, partial, partialmethod
 from unittest import mock
 
 from jobrunner.cluster.local import _WAIT_THEN_EXEC_SCRIPT
-from jobrunner.support.system import portability
 from jobrunner.support.system.hash_seed import HASH_SEED, SEED_VARIABLE
+from jobrunner.support.system.portability import process_control, process_info, selection
 from tests.support.preloading import server
 from tests.support.preloading.forked_python import FORKED_PYTHON
 
@@ -54,7 +54,7 @@ class _Preloader:
         self._libraries = libraries
         self._owner = os.getpid()
         self._environment = {**os.environ, SEED_VARIABLE: HASH_SEED}
-        self._attributes = portability.inherited_attributes()
+        self._attributes = process_info.inherited_attributes()
         self._lock = threading.Lock()
         self._connection: socket.socket | None = None
 
@@ -62,7 +62,7 @@ class _Preloader:
         return (
             os.getpid() == self._owner
             and _start_variables(environment) == _start_variables(self._environment)
-            and portability.inherited_attributes() == self._attributes
+            and process_info.inherited_attributes() == self._attributes
         )
 
     def fork(self, request: server.Request, attached: list[int]) -> int:
@@ -90,11 +90,11 @@ def _preloader(libraries: tuple[str, ...]) -> _Preloader:
 
 @contextlib.contextmanager
 def _adopting_orphans() -> Iterator[None]:
-    portability.adopt_orphans()
+    process_control.adopt_orphans()
     try:
         yield
     finally:
-        portability._libc().prctl(portability._PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        selection.libc().prctl(process_control._PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 def _popen_request(options: dict) -> server.Request | None:
@@ -138,11 +138,11 @@ def _fork_or_execute(process: subprocess.Popen, preloader: _Preloader, *argument
 def _fork_or_spawn(
     preloader: _Preloader, path: str, argv: Sequence[str], environment: Mapping[str, str], **options: object
 ) -> int:
-    is_start_process = list(argv[:3]) == [sys.executable, "-P", "-c"] and portability.__name__ in argv[3]
+    is_start_process = list(argv[:3]) == [sys.executable, "-P", "-c"] and process_control.__name__ in argv[3]
     if not is_start_process or not preloader.can_imitate(environment):
         return _posix_spawn(path, argv, environment, **options)
     inherited = []
-    for descriptor in range(portability.descriptor_upper_bound()):
+    for descriptor in range(process_info.descriptor_upper_bound()):
         # The number is unused.
         with contextlib.suppress(OSError):
             if os.get_inheritable(descriptor):
@@ -156,7 +156,7 @@ def _fork_or_spawn(
 @contextlib.contextmanager
 def forked_starts(libraries: tuple[str, ...]) -> Iterator[None]:
     """Fork the daemons and commands that the block starts, with `libraries` preloaded too. This needs Linux."""
-    if not portability.LINUX:
+    if not selection.LINUX:
         yield
         return
     # It records this process's environment before a test changes it.

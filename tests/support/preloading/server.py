@@ -21,7 +21,7 @@ import time
 from importlib import import_module
 from typing import NamedTuple
 
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_control, process_info
 from jobrunner.worker.process import forkserver
 
 _REQUEST_BYTES_MAX = 1 << 20
@@ -74,7 +74,7 @@ def _preload(libraries: list[str]) -> None:
             import_module(name)
 
     assert "fsspec" not in sys.modules, "it reads its configuration from the environment on import"
-    assert portability.can_fork()
+    assert process_control.can_fork()
     gc.freeze()
     gc.enable()
 
@@ -125,7 +125,7 @@ def _inherit(request: Request) -> None:
     os.chdir(request.directory)
     os.environ.clear()
     os.environ.update(request.environment)
-    portability.initial_environment = request.environment.copy
+    process_info.initial_environment = request.environment.copy
     tempfile.tempdir = None
     time.tzset()
     signal.signal(signal.SIGINT, signal.default_int_handler)

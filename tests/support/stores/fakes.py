@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from jobrunner.data.storage.object_store import Kind, ObjectSink, ObjectStatus, StagedObject
-from jobrunner.support.system.portability import REMOTE_IO_ERROR
+from jobrunner.support.system.portability.selection import REMOTE_IO_ERROR
 
 Gate = Callable[[str, str], None]
 

@@ -13,7 +13,7 @@ from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.loader import override_worker
 from jobrunner.support.settings.structs import ClusterSection, Settings, WorkerSection
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import machine_info
 
 TLS = ClusterSection(tls_ca="ca", tls_cert="cert", tls_key="key")
 
@@ -111,7 +111,7 @@ def test_invalid_option_is_named() -> None:
 
 def test_slots_come_from_settings_then_init_then_the_machine(tmp_path: Path) -> None:
     unsized, sized = cluster_at(tmp_path / "a", "a:1"), cluster_at(tmp_path / "b", "a:1", slots=70)
-    assert unsized.worker_slots(unsized.settings()) == portability.cpu_count()
+    assert unsized.worker_slots(unsized.settings()) == machine_info.cpu_count()
     assert sized.worker_slots(sized.settings()) == 70
     assert sized.worker_slots(Settings(worker=WorkerSection(slots=90))) == 90
     both = cluster_at(tmp_path / "c", "127.0.0.1:1", slots=70, settings=Settings(worker=WorkerSection(slots=90)))
@@ -135,7 +135,7 @@ def test_limits_of_the_cgroup_and_its_ancestors_apply(
     for name, text in {**files, "own": own}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(portability, "_CGROUPS", tmp_path)
-    monkeypatch.setattr(portability, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(machine_info, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(machine_info, "_OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
-    assert (portability.cpu_count(), portability.machine_bytes()) == (3, 4096)
+    assert (machine_info.cpu_count(), machine_info.machine_bytes()) == (3, 4096)

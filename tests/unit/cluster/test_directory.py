@@ -23,7 +23,7 @@ from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.protocol.rpc.server import bind
 from jobrunner.support.errors import ClusterUnavailable, SpecError
 from jobrunner.support.settings.structs import ClusterSection, QueueSection, RaftSection, Settings
-from jobrunner.support.system.portability import process_alive, process_start_time
+from jobrunner.support.system.portability.process_info import process_alive, process_start_time
 from tests.support.programs.privileges import ISOLATED, require_root
 
 

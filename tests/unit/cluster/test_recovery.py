@@ -26,7 +26,7 @@ from jobrunner.master.group.backup import state_of
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.settings.structs import ClusterSection, Settings
-from jobrunner.support.system.portability import process_start_time
+from jobrunner.support.system.portability.process_info import process_start_time
 from jobrunner.worker.directory import open_directory, write_new_identity
 from tests.support.fakes.cli import invoke
 from tests.support.masters.logs import NOW_MS, write_log

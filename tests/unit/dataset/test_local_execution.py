@@ -27,7 +27,7 @@ from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.support.spec.plan_values import InputFile
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import machine_info
 
 
 class ClusterStarted(Exception):
@@ -91,7 +91,7 @@ def test_user_code_needs_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_loop_moves_to_a_cluster_that_saves_time(
     monkeypatch: pytest.MonkeyPatch, cores: int, is_running: bool, local_rounds: int
 ) -> None:
-    monkeypatch.setattr(portability, "cpu_count", lambda: cores)
+    monkeypatch.setattr(machine_info, "cpu_count", lambda: cores)
     monkeypatch.setattr(ClusterCache, "has_local_cluster", is_running)
     monkeypatch.setattr(local_execution, "cluster_choice", ClusterChoice())
     monkeypatch.setattr(local_execution, "_JOB_OVERHEAD_BYTES", 20_000)

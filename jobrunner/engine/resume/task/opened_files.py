@@ -40,7 +40,7 @@ from jobrunner.engine.shipping.arguments import COMMAND_LINE
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.protocol.secret_masking import is_credential
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import selection
 
 # Each record lists its files, so their number must be limited.
 FILES_MAX = 1_000
@@ -71,7 +71,7 @@ _JOBRUNNER_IO_PATHS = (
     "engine/runtime/temporary_files.py",
     "engine/shuffle/files/",
     "support/system/files.py",
-    "support/system/portability.py",
+    "support/system/portability/",
     "support/system/resource_trackers.py",
     "engine/shipping/loading/side_files.py",
     "worker/process/commit_task.py",
@@ -477,7 +477,7 @@ class ReadObserver:
 
     def _is_exempt(self, real: str) -> bool:
         worker_prefix = os.path.realpath(self._directory) + os.sep
-        return real.startswith((worker_prefix, *portability.KERNEL_DIRECTORIES)) or is_installed(real)
+        return real.startswith((worker_prefix, *selection.KERNEL_DIRECTORIES)) or is_installed(real)
 
 
 _HANDLERS: dict[str, Callable[..., None]] = {

@@ -6,7 +6,7 @@ from typing import Any
 
 from jobrunner.engine.shipping.loading.importing import warn
 from jobrunner.engine.shipping.variables import VISIBLE_GPUS
-from jobrunner.support.system.portability import has_loaded_library
+from jobrunner.support.system.portability.process_info import has_loaded_library
 
 # How PyTorch, CuPy, JAX and ONNX Runtime report an error of CUDA, or of a library that has met one.
 _CUDA_ERROR = re.compile(r"CUDA (error|failure)|CUDA_ERROR_|cudaError|CU(BLAS|DNN)_STATUS_")

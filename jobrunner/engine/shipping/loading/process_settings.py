@@ -14,7 +14,7 @@ from typing import Any
 from jobrunner.engine.program.variables import environment_variables_of
 from jobrunner.engine.shipping.variables import set_variables, unshared
 from jobrunner.support.errors import NonRetryableError
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_info
 
 _DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
@@ -95,7 +95,7 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
     Other inherited variables, which often hold credentials, are never returned.
     """
     names = {name for function in functions for name in environment_variables_of(function)}
-    inherited = portability.initial_environment() if names else {}
+    inherited = process_info.initial_environment() if names else {}
     # setproctitle overwrites the initial environment, so trust it only if most of its names still exist.
     is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)
     return {
@@ -109,7 +109,7 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
     """Set the result of `read_variables`. Apart from TZ, the variables that this worker was started with stay."""
     if not variables:
         return
-    inherited = portability.initial_environment()
+    inherited = process_info.initial_environment()
     for encoded_name, encoded_value in variables.items():
         name = os.fsdecode(encoded_name)
         value = os.fsdecode(encoded_value)

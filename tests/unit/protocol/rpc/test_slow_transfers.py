@@ -8,7 +8,7 @@ import pytest
 
 from jobrunner.protocol.rpc.channel import Channel
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.system.portability import LINUX
+from jobrunner.support.system.portability.selection import LINUX
 
 STALL_S = 0.2
 

@@ -23,7 +23,8 @@ from jobrunner.protocol.rpc.token_guard import OWNER_ENV, PeerOfOtherUser, check
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.support.errors import ClusterUnavailable, Denied
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import LINUX, peer_uid
+from jobrunner.support.system.portability.files_and_sockets import peer_uid
+from jobrunner.support.system.portability.selection import LINUX
 from tests.support.fakes.rpc import TOKEN, dial, run
 
 OTHER_UID = 54321

@@ -6,7 +6,7 @@ import pytest
 
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_variables
 from jobrunner.support.errors import NonRetryableError
-from jobrunner.support.system import portability
+from jobrunner.support.system.portability import process_info
 
 NAME = "BY_GLOBAL"
 
@@ -32,7 +32,7 @@ def test_only_the_time_zone_is_shipped_for_a_computed_name(monkeypatch: pytest.M
 
 
 def test_nothing_is_shipped_if_the_initial_environment_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(portability, "initial_environment", dict)
+    monkeypatch.setattr(process_info, "initial_environment", dict)
     assert read_variables([lambda: os.getenv("PASSWORD")]) == {}
 
 
