@@ -14,7 +14,7 @@ from pyarrow import parquet
 from benchmarks.sweep.shape_names import KEY_TYPES, SCALES, formats_of
 
 _FILES = 4
-_TINY_FILES_PER_MB = 100
+_TINY_FILES_PER_MB = 200
 _CHUNKS = 200
 _DEPTH = 20
 

@@ -8,7 +8,7 @@ from typing import Any
 from benchmarks.runner.definition import Trial
 
 EMPTY_TASKS = "empty_tasks"
-TASKS_PER_MB = 80
+TASKS_PER_MB = 160
 OUTPUT = "output"
 
 

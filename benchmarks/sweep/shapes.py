@@ -21,6 +21,7 @@ from benchmarks.sweep.shape_programs import EMPTY_TASKS, OUTPUT, TASKS_PER_MB, w
 
 _PR_SET_CHILD_SUBREAPER = 36
 _SAMPLE_S = 0.1
+_PER_TASK = "each: CPU, ms"
 
 # Below this, a ratio mostly compares the starts of two programs.
 _LONG_S = 2
@@ -45,6 +46,11 @@ def supervise(side: Side, trial: Trial, launch: Launch) -> Figures:
         if trial.workload != EMPTY_TASKS:
             output = trial.output.rename(trial.output.with_name(f"{OUTPUT}-{scale}"))
             _check_rows(trial, scale, output)
+
+    if trial.workload == EMPTY_TASKS:
+        # The difference leaves out the start of the program.
+        more_s = figures[f"{EMPTY_TASKS} whole: CPU, s"] - figures[f"{EMPTY_TASKS} tenth: CPU, s"]
+        figures[f"{EMPTY_TASKS} {_PER_TASK}"] = 1000 * more_s / (TASKS_PER_MB * trial.size * (1 - SCALES["tenth"]))
     return figures
 
 
@@ -107,8 +113,7 @@ def tabulate(samples: Samples, sides: Sequence[str]) -> list[Table]:
         [f"Worst ratio where the peer needs {_LONG_S} s", f"{max(long_ratios, default=0):.2f}"],
     ]
     if EMPTY_TASKS in names:
-        task_s = seconds(EMPTY_TASKS) - figure(EMPTY_TASKS, "tenth: CPU, s")
-        summary.append(["CPU seconds for nine tenths of the empty tasks", f"{task_s:.2f}"])
+        summary.append(["CPU time of an empty task, ms", f"{figure(EMPTY_TASKS, _PER_TASK):.2f}"])
 
     table = [["Entry", "CPU, s", "Peer", "Ratio", "Growth", "Memory, MB", "Peer"]]
     for name in shapes:
@@ -125,7 +130,7 @@ BENCHMARK = Benchmark(
         Side("Peer", with_peer, Peer(packages=(*peers.DUCKDB.packages, *peers.DELTALAKE.packages))),
     ],
     unit="MB",
-    size=100,
+    size=50,
     tiny_size=1,
     rounds=1,
     generate=shape_data.generate,

@@ -174,6 +174,7 @@ class SendSummary(OnBatches, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         yield from items
+        task().summary_rows += 1
         yield Summary(known=known_fields(self.steps)).to_batch()
 
 

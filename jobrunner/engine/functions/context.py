@@ -213,6 +213,7 @@ class Task:
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of the attempt.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
+    summary_rows: int = field(default=0, init=False)  # Stored rows that describe the others.
     result_screen: Any = field(default=None, init=False)  # The ResultScreen for what the attempt stores or writes.
     mask_secrets: Callable[[str], str] = field(default=str, init=False)  # For the names of the user's counters.
     suspects_gpu: bool = field(default=False, init=False)  # See `Start.suspects_gpu`.

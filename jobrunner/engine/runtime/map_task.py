@@ -165,7 +165,7 @@ class MapRunner:
             bad_records=bad.by_file,
             calls=bad.counted_calls(),
             reasons=bad.by_reason,
-            carrier_rows=bad.store_count,
+            carrier_rows=bad.store_count + self.task.summary_rows,
             rows_read=self._input.shuffled_rows(self._reader.records),
             undecodable_lines=self._input.undecodable_lines(),
         )

@@ -152,7 +152,7 @@ class ReduceRunner:
             bad_records=self.bad.by_file,
             calls=self.bad.counted_calls(),
             reasons=self.bad.by_reason,
-            carrier_rows=self.bad.store_count,
+            carrier_rows=self.bad.store_count + self.task.summary_rows,
             rows_read=function_times.shuffled_rows,
         )
         return counters | self.bad.counters, notes

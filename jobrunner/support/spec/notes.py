@@ -113,7 +113,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     is_reused: bool = False  # The attempt copied the saved output of an earlier attempt instead of computing it.
     rerun_reason: str = ""  # Why the attempt could not use the saved output that it was meant to copy.
     rows_read: int = 0  # The rows that it got from earlier stages.
-    carrier_rows: int = 0  # The rows in its block file that are no results, but carry kept records to a later stage.
+    carrier_rows: int = 0  # The rows in its block file that are no results, such as those that carry kept records.
     reasons: dict[str, int] = {}  # The bad records by their error. See `file_counts.count_reason`.
 
     LEVEL_3_FIELDS: ClassVar[dict[str, object]] = {"rows_read": 0, "carrier_rows": 0, "reasons": {}}

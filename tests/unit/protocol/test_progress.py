@@ -1,7 +1,9 @@
 """The reasons for failed rows, and what peers of an earlier release get of a job's progress."""
 
 import msgspec
+import pytest
 
+import jobrunner as jr
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.progress import commonest_reasons
 from jobrunner.protocol.rpc.levels import for_level
@@ -45,3 +47,15 @@ def test_earlier_release_gets_no_new_field():
     assert b"progress" not in msgspec.msgpack.encode(for_level(jobs, 2))
     report = Report(1, [result(reasons={"OSError": 1}, rows_read=1, carrier_rows=1, is_reused=True)])
     assert for_level(report, 2) == Report(1, [result(is_reused=True)])
+
+
+def text_of(n):
+    return str(1 // n)
+
+
+@pytest.mark.long
+def test_rows_that_carry_bad_records_or_field_names_are_not_counted(tmp_path):
+    text = jr.apply(text_of, "n", type="string", cache=str(tmp_path / "answers"), on_error="keep")
+    answers = jr.from_items([{"n": n} for n in range(30)]).with_columns(text=text)
+    progress = answers.write_json(tmp_path / "out", inline=True).status.progress
+    assert (progress.rows_done, progress.rows_total, progress.failed_rows) == (30, 30, 1)

@@ -134,6 +134,9 @@ def _option_advice(text: str, texts: pa.Array, column: Column, kind: pa.DataType
     if text in NULL_SPELLINGS and not (column.finds_all_misfits and (column.is_recorded or not column.is_inferred)):
         return f"pass {column.spelling.null_option([text], texts)} to read it as None"
     options = column.spelling.notation_options(notations.fitting_notations(text, kind))
+    if options and column.spelling.notations:
+        # Otherwise that option would save one typo, and lose all other values.
+        return f"correct it, or if the other values are written like this one, pass {options}"
     return options and f"pass {options}"
 
 

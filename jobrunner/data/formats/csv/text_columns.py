@@ -26,7 +26,7 @@ from jobrunner.support.system.imports import pc
 ISO_FORMAT = "%Y-%m-%d"
 
 _PROBE_ROWS = 128
-_MANY_VALUES = 5  # Against so many, a single value is taken for a typing error.
+_MANY_VALUES = 2  # Against so many, a single value is taken for a typing error.
 _ODD_WORDS_MAX = 5  # With more different ones, the column is free text.
 
 # Both Python's `re` and Arrow must understand these patterns.

@@ -21,7 +21,7 @@ from jobrunner.data.formats.csv.sample import Sample, SampledBlock
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
 from jobrunner.data.formats.file_checks import sample_of
 from jobrunner.data.formats.read_context import ByteRange, ReadContext
-from jobrunner.data.formats.textual.blocks import TextRange, line_numbers
+from jobrunner.data.formats.textual.blocks import BATCH_BYTES, TextRange, line_numbers
 from jobrunner.data.formats.textual.csv_blocks import RowBlock, row_blocks
 from jobrunner.data.formats.textual.csv_head import Head, head_for_rows, row_dialect
 from jobrunner.data.formats.textual.csv_options import CsvOptions
@@ -40,6 +40,8 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 # A message gives a byte instead of a line if finding the line means reading more than this.
 _LOCAL_SCAN_BYTES_MAX = 256 << 20
 _REMOTE_SCAN_BYTES_MAX = 1 << 20
+
+_COLUMN_BYTES = 1 << 10
 
 
 class _Window(msgspec.Struct):
@@ -117,7 +119,9 @@ def _read_window(
     stream.seek(0)
     # A task will handle the error later, according to the job's settings.
     with suppress(BadInput, RowError):
-        source = TextRange(stream, byte_range, options, block_bytes=SAMPLE_BLOCK_BYTES)
+        # Each block costs time for each column, so a wide file gets larger ones.
+        block_bytes = min(BATCH_BYTES, max(SAMPLE_BLOCK_BYTES, _COLUMN_BYTES * len(head.names)))
+        source = TextRange(stream, byte_range, options, block_bytes=block_bytes)
         for block in row_blocks(source, head.rows_in(source.blocks(0)), dialect, shape, split_with_arrow):
             # A later window may have started inside a field.
             if block.rows.bad and byte_range.start:

@@ -54,6 +54,7 @@ from jobrunner.support.spec.column_types import ColumnType, encode_schema, is_ro
 _CHUNK_ROWS_MIN = 16
 _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
+_COLUMN_BYTES = 1 << 11
 _ARRAY_OVERHEAD_BYTES = 1 << 9  # Memory overhead of each column of a buffered array.
 
 # Small batches are joined once they have this many columns in total.
@@ -263,7 +264,9 @@ class RowBuffer:
         self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         if self.copies is not None:
             self.copies += rows
-        fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
+        # Each chunk costs time for each column, so wide rows get larger ones.
+        chunk_bytes = max(_CHUNK_BYTES, _COLUMN_BYTES * column.type.num_fields)
+        fitting_rows = len(rows) * chunk_bytes // (size + 1)
         self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
 
     def _has_text_in(self, name: str) -> bool:

@@ -226,6 +226,7 @@ def test_notation_is_read_if_stated_or_proven(texts, options, expected):
         (["5", "120", "#REF!"], "line 4.*'#REF!'.*null_values="),
         (["5", "NA", "n/a", "120"], r"line 4.*'n/a'.*null_values=\{'x': \['NA', 'n/a'\]\}"),
         ([*["12,407"] * 6, "3,75"], "line 8.*'3,75' is unlike most values, such as '12,407'"),
+        (["12,407", "13,420", "3,75"], "line 4.*'3,75' is unlike"),
         ([*["12,407"] * 30, "3,75", "1,2500"], "line 32.*'3,75' is unlike"),
         ([*["12.407"] * 6, "3.75"], "line 8.*'3.75' is unlike"),
         (["3,4", "5", "10,20"], "line 4.*'10,20' may be a list"),
