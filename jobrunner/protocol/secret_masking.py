@@ -123,7 +123,7 @@ def credentials_in(*sources: Mapping[str, str | None]) -> list[str]:
 
 def mask_value(name: str, value: str) -> str:
     """Return the truncated value, or `***` if its name or format suggests a secret."""
-    if _has_secret_name(name, value) or _looks_secret(value):
+    if _has_secret_name(name, value) or looks_secret(value):
         return HIDDEN
     return shorten(_mask_word(value), VALUE_CHARS_MAX)
 
@@ -221,7 +221,7 @@ def _mask_cut_value(text: str, value: str) -> str:
 def _secrets_of_param(name: str, value: str) -> Iterator[str]:
     """Yield the parts of a parameter that `mask_value` hides, except plain words that are probably field names."""
     is_ordinary = _is_ambiguous_name(name) and _is_plain_words(value)
-    if _is_clearly_secret(name) or _looks_secret(value) or (_is_secret_name(name) and not is_ordinary):
+    if _is_clearly_secret(name) or looks_secret(value) or (_is_secret_name(name) and not is_ordinary):
         yield value
     parts = _hidden_parts(value, mask_text(value))
     parts += [part for part in _hidden_parts(value, _mask_word(value)) if not _is_plain_words(part)]
@@ -332,7 +332,7 @@ def _is_clearly_secret(name: str) -> bool:
     return bool(_CLEARLY_SECRET_VARIABLE.search(suffix)) and not _HARMLESS_VARIABLE.search(suffix)
 
 
-def _looks_secret(value: str) -> bool:
+def looks_secret(value: str) -> bool:
     """Return whether a value matches a known secret format or looks random."""
     if _SECRET_FORMS.search(value) or _HEXADECIMAL.search(value):
         return True

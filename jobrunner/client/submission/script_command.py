@@ -5,7 +5,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from jobrunner.protocol.secret_masking import credentials_in, mask_command
+from jobrunner.protocol.secret_masking import HIDDEN, credentials_in, looks_secret, mask_command
 
 
 def script_command() -> str:
@@ -18,5 +18,7 @@ def script_command() -> str:
         directory = os.getcwd()
     except FileNotFoundError:
         return ""
-    command = mask_command(["python", *sys.orig_argv[1:]], credentials_in(os.environ))
+    # A script's arguments need not have names, which would show what they are.
+    arguments = [HIDDEN if looks_secret(argument) else argument for argument in sys.orig_argv[1:]]
+    command = mask_command(["python", *arguments], credentials_in(os.environ))
     return f"cd {shlex.quote(directory)} && {command}" if directory.isprintable() else ""

@@ -310,7 +310,9 @@ class Campaign:
             parameters = msgspec.json.decode(msgspec.json.encode(parameters), type=route.parameters)
         except _UNSENDABLE:
             return
-        source = SimpleNamespace(call=self.master.requests.handle, settings=SETTINGS, cluster_id="c")
+        source = SimpleNamespace(
+            call=self.master.requests.handle, settings=SETTINGS, cluster_id="c", cluster_options=""
+        )
         with contextlib.suppress(*() if known else (JobrunnerError,)):
             answer = await route.handler(source, parameters, Caller(AccessRole.OPERATE))
             if isinstance(answer, TextResponse):

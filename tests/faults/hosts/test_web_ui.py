@@ -24,6 +24,7 @@ job = Job(map=parse)
 
 
 @pytest.mark.skipif(not CHROMIUM, reason="Chromium not found: install it or set JOBRUNNER_CHROMIUM")
+@pytest.mark.extended
 def test_page_shows_a_remote_log_and_survives_the_leader(deploy, tmp_path):
     cluster = deploy(masters="abc", workers="a")
     (cluster.shared / "fails.py").write_text(FAILS)

@@ -32,6 +32,7 @@ def test_commits_survive_a_power_cut_on_ext4(tmp_path: Path) -> None:
     run(*ISOLATED, *PYTEST, HERE / "on_ext4.py", "--basetemp", tmp_path)
 
 
+@pytest.mark.extended
 def test_mounted_bucket_is_refused(tmp_path_factory: pytest.TempPathFactory) -> None:
     require_root("s3fs", "weed", devices=("/dev/fuse",))
     # The directory holds sockets, whose paths must be short.
@@ -39,7 +40,8 @@ def test_mounted_bucket_is_refused(tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("marks", ["not extended", pytest.param("extended", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("marks", ["not extended", "extended"])
+@pytest.mark.extended
 def test_glusterfs(marks: str, tmp_path: Path) -> None:
     require_root("glusterd", "ip", "mkfs.ext4", devices=("/dev/fuse", "/dev/loop-control"))
     # The loss of a leader does not depend on the file system.

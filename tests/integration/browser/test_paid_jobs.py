@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 
 from jobrunner.testing import LocalCluster
@@ -132,6 +133,7 @@ def test_page_of_plain_run_says_that_it_has_ended(browser, tmp_path):
         expect(page.locator(".now")).to_have_text(re.compile("committed|last seen"))
 
 
+@pytest.mark.extended
 def test_page_lists_output_on_a_store(browser, tmp_path, monkeypatch):
     with moto(tmp_path / "store") as store, browser.new_context() as context:
         for name, value in store.env.items():

@@ -9,7 +9,7 @@ from textwrap import dedent
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.integration.e2e.test_env import SECRET, with_inflated
+from tests.integration.e2e.test_env import with_inflated
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
 SUNDAY = "calendar.setfirstweekday(calendar.SUNDAY)"
@@ -164,10 +164,12 @@ def test_arguments_are_in_no_log_backup_or_job_id(python, cluster, tmp_path):
             rows.write_json("out", cluster=CLUSTER, job_id="once")
             print(list(jr.open_output("out")))
     """
-    assert printed(python(script, SECRET)) == str([{"letters": len(SECRET)}])
+    # The command for *Run again* keeps only arguments that do not look like secrets.
+    secret = "q7GxT2mPz9LwK4vRb8NsYd3H"
+    assert printed(python(script, secret)) == str([{"letters": len(secret)}])
     for file in [tmp_path / "backup", *cluster.directory.glob("jobs/**/*"), *cluster.directory.glob("master-*/**/*")]:
         if file.is_file() and "blobs" not in file.parts:
-            assert not any(SECRET.encode() in data for data in with_inflated(file.read_bytes())), file
+            assert not any(secret.encode() in data for data in with_inflated(file.read_bytes())), file
 
     repeated = python(script, "another")
     assert repeated.returncode == 0

@@ -28,13 +28,13 @@ if __name__ == "__main__":
 def test_script_shows_its_progress_unless_told_not_to(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(PROGRAM)
     terminal, device = os.openpty()
-    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "80"}
+    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "120"}
     command = [sys.executable, "main.py"]
     shown = b""
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=device) as script:
         os.close(device)
         try:
-            while not re.search(rb"8 records, [\d.]+/s, 1 bad record, about \d+ s left", shown):
+            while not re.search(rb"8 of 10 rows done in .*; about \d+ s left; 1 row failed", shown):
                 shown += os.read(terminal, 10_000)
         finally:
             (tmp_path / "seen").touch()

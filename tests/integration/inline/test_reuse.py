@@ -401,6 +401,7 @@ def test_directory_that_is_too_large_to_compare_needs_depends_on(project: Projec
         project.resume()
 
 
+@pytest.mark.extended
 def test_cache_of_a_compiled_function_is_no_dependency(project: Project) -> None:
     pytest.importorskip("numba")
     compiled = "import numba\n@numba.njit(cache=True)\ndef same(x): return x"

@@ -51,6 +51,7 @@ def is_spread(cluster: RayCluster) -> bool:
     return len(nodes) == len(set(nodes) - {None}) == 3
 
 
+@pytest.mark.extended
 def test_masters_are_on_separate_nodes_and_use_tls(cluster: RayCluster) -> None:
     """Otherwise one lost machine could stop the cluster, and the token would be visible on the network."""
     info = cluster.status()
@@ -123,6 +124,7 @@ def test_restarted_scaler_adopts_the_busy_workers(cluster: RayCluster, nodes: No
     run.check()
 
 
+@pytest.mark.extended
 def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes) -> None:
     """docs/reference/ray.md promises to tolerate any single node loss. A member on a new node then takes over."""
     run = cluster.submit("map")

@@ -47,7 +47,6 @@ def test_unmutated_system_passes_detecting_seed(mutant: Mutant) -> None:
 
 @pytest.mark.parametrize("mutant", ALL.values(), ids=ALL.keys())
 @pytest.mark.ci_cases(
-    "seal_ignores_input_digest",
     "dead_client_stays_queued",
     "state_depends_on_the_process",
 )

@@ -109,6 +109,7 @@ def test_overlap_repeats_no_more_loads_and_expensive_tasks_than_stages_in_turn(s
     assert marks["stages overlapped"] or len(seeds) == 1
 
 
+@pytest.mark.extended
 def test_seeds_catch_models_that_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StageGraph, "readers_in_turn", [])
     with pytest.raises(AssertionError, match="Counter"):

@@ -182,7 +182,7 @@ def check_reader(seed: int, path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize(
-    "seeds", [[*range(1_500), 105_683, 105_816], pytest.param(range(1_500, 20_000), marks=pytest.mark.extended)]
+    "seeds", [[*range(400), 105_683, 105_816], pytest.param(range(400, 20_000), marks=pytest.mark.extended)]
 )
 def test_splitters_agree_with_the_standard_library(seeds: Iterable[int]) -> None:
     for seed in seeds:
