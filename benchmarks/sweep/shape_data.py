@@ -14,7 +14,7 @@ from pyarrow import parquet
 from benchmarks.sweep.shape_names import KEY_TYPES, SCALES, formats_of
 
 _FILES = 4
-_TINY_FILES_PER_MB = 200
+_TINY_FILES_PER_MB = 400
 _CHUNKS = 200
 _DEPTH = 20
 
@@ -92,8 +92,6 @@ def keys_of(numbers: pa.Array, kind: str) -> pa.Array:
             return pa.FixedSizeBinaryArray.from_buffers(pa.binary(16), len(numbers), [None, pa.py_buffer(pairs)]).cast(
                 pa.uuid()
             )
-        case "list":
-            return pa.ListArray.from_arrays(np.arange(len(numbers) + 1, dtype=np.int32), numbers)
     return numbers
 
 

@@ -2,20 +2,7 @@
 
 SCALES = {"tenth": 0.1, "whole": 1.0}
 SHAPES = ("narrow", "wide", "megabyte", "nested", "arrays", "categoricals", "tiny_files")
-KEY_TYPES = (
-    "int",
-    "float",
-    "text",
-    "bytes",
-    "bool",
-    "date",
-    "time",
-    "timestamp",
-    "duration",
-    "decimal",
-    "uuid",
-    "list",
-)
+KEY_TYPES = ("int", "float", "text", "bytes", "bool", "date", "time", "timestamp", "duration", "decimal", "uuid")
 
 _WAYS = ("read_parquet", "read_json", "read_csv", "from_arrow", "map", "map_batches", "sort", "write_json", "write_csv",
          "write_delta", "collect", "to_arrow")  # fmt: skip

@@ -8,8 +8,14 @@ from typing import Any
 from benchmarks.runner.definition import Trial
 
 EMPTY_TASKS = "empty_tasks"
-TASKS_PER_MB = 160
+TASKS_PER_MB = 320
 OUTPUT = "output"
+
+_QUERIES = {
+    "sort": "from '{data}/parquet/*.parquet' order by key",
+    "group": "select key, sum(id)::bigint id from '{data}/parquet/*.parquet' group by key",
+    "read_json": "from read_json('{data}/jsonl/*.jsonl', map_inference_threshold=-1)",
+}
 
 
 def same(value: Any) -> Any:
@@ -55,7 +61,7 @@ def with_jobrunner(trial: Trial) -> None:
 
 
 def with_peer(trial: Trial) -> None:
-    """Do the same with pyarrow, with DuckDB for sorting and grouping, and with `json` where Python sees each row."""
+    """Do the same with pyarrow, or with DuckDB for sorting, grouping and reading JSON."""
     if trial.workload == EMPTY_TASKS:
         from multiprocessing import Pool
 
@@ -71,12 +77,10 @@ def with_peer(trial: Trial) -> None:
         return
 
     os.mkdir(OUTPUT)
-    if way in ("sort", "group"):
+    if way in _QUERIES:
         import duckdb
 
-        source = f"'{data}/parquet/*.parquet'"
-        query = f"from {source} order by key" if way == "sort" else f"select key, sum(id) id from {source} group by key"
-        duckdb.sql(f"copy ({query}) to '{OUTPUT}/part.parquet'")
+        duckdb.sql(f"copy ({_QUERIES[way].format(data=data)}) to '{OUTPUT}/part.parquet'")
     elif way == "write_delta":
         from deltalake import write_deltalake
 
@@ -93,7 +97,7 @@ def _write_with_arrow(data: Path, way: str) -> None:
     if way == "from_arrow":
         table = _table_in_memory(data)
     else:
-        table = _read(data, {"read_json": "jsonl", "read_csv": "csv"}.get(way, "parquet"))
+        table = _read(data, "csv" if way == "read_csv" else "parquet")
     if way == "map":
         batches = [pa.RecordBatch.from_pylist(list(map(same, batch.to_pylist()))) for batch in table.to_batches()]
         table = pa.Table.from_batches(batches)
@@ -110,13 +114,12 @@ def _write_with_arrow(data: Path, way: str) -> None:
 
 def _read(data: Path, format: str) -> Any:
     import pyarrow as pa
-    from pyarrow import csv, json, parquet
+    from pyarrow import csv, parquet
 
     if format == "parquet":
         return parquet.read_table(data / format)
-    module, read = (csv, csv.read_csv) if format == "csv" else (json, json.read_json)
-    options = module.ReadOptions(block_size=4 << 20)  # A block must hold a whole record.
-    return pa.concat_tables(read(path, read_options=options) for path in sorted((data / format).iterdir()))
+    options = csv.ReadOptions(block_size=4 << 20)  # A block must hold a whole record.
+    return pa.concat_tables(csv.read_csv(path, read_options=options) for path in sorted((data / format).iterdir()))
 
 
 def _table_in_memory(data: Path) -> Any:

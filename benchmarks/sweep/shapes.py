@@ -1,6 +1,6 @@
 """Equal bytes in different shapes, through sources, a function, a shuffle, writers and results, at two sizes.
 
-The peer is pyarrow, DuckDB for sorting and grouping, deltalake, or a process pool.
+The peer is pyarrow, DuckDB, deltalake, or a process pool.
 """
 
 import ctypes
@@ -130,7 +130,7 @@ BENCHMARK = Benchmark(
         Side("Peer", with_peer, Peer(packages=(*peers.DUCKDB.packages, *peers.DELTALAKE.packages))),
     ],
     unit="MB",
-    size=50,
+    size=25,
     tiny_size=1,
     rounds=1,
     generate=shape_data.generate,
