@@ -23,6 +23,7 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
     plan: Any = SimpleNamespace(sources=[words])
     task = task or SimpleNamespace(
+        summary_rows=0,
         scan_hints=ScanHints(),
         clock=time.monotonic,
         progress=lambda: None,
