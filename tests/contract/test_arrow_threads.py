@@ -37,6 +37,7 @@ def test_only_python_threads_read_python_files(tmp_path: Path, monkeypatch: pyte
 def test_csv_is_parsed_from_arrow_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     native_reader = Mock(wraps=arrow.native_reader)
     monkeypatch.setattr("jobrunner.data.formats.csv.arrow_rows.arrow.native_reader", native_reader)
+    monkeypatch.setattr("jobrunner.data.formats.csv.arrow_rows._BLOCK_BYTES_MIN", 0)
     (tmp_path / "a.csv").write_text("n,shop\n1,a\n2,b\n")
     assert jr.read_csv(tmp_path / "a.csv").collect(inline=True) == ROWS
     (data,) = native_reader.call_args.args

@@ -95,6 +95,12 @@ def native_reader(data: bytes) -> pa.BufferReader:
     return pa.BufferReader(copy)
 
 
+@lru_cache(maxsize=8)
+def schema_of(serialized: bytes) -> pa.Schema:
+    """Return a schema from its serialized form. A task needs the same one for each of its files."""
+    return pa.ipc.read_schema(pa.py_buffer(serialized))
+
+
 def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
     """Return a view of the value buffer of a fixed-width array. The values at null positions are undefined."""
     item = np.dtype(dtype)

@@ -88,6 +88,8 @@ NESTING_MAX = 48
 # Up to this many fields, one pass for each is the fastest way to transpose rows.
 _FEW_FIELDS = 3
 
+_VALIDATED_BYTES_MAX = 1 << 16
+
 _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
 _NUMBER_TYPE_NAMES = {pa.type_for_alias(name).id: name for name in _NARROW_TYPES}
@@ -406,7 +408,7 @@ def check_text(column: pa.Array, path: str = "") -> None:
     kind = column.type
     if pa.types.is_struct(kind):
         # One look at the whole type is much faster than one at each field.
-        if "string" not in str(kind):
+        if "string" not in str(kind) or _is_small_and_valid(column):
             return
         for field, child in zip(kind, column.flatten(), strict=True):
             check_text(child, child_path_of(path, field.name))
@@ -417,6 +419,17 @@ def check_text(column: pa.Array, path: str = "") -> None:
             column.validate(full=True)
         except pa.ArrowInvalid as error:
             raise field_error(path, UNDECODABLE_TEXT) from error
+
+
+def _is_small_and_valid(column: pa.Array) -> bool:
+    """Check all fields of a few rows in one call, which is faster than a look at each field."""
+    if column.get_total_buffer_size() > _VALIDATED_BYTES_MAX:
+        return False
+    try:
+        column.validate(full=True)
+    except pa.ArrowInvalid:
+        return False
+    return True
 
 
 def _is_ascii(column: pa.Array) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import schema_of
 from jobrunner.data.columns.conversion import conform_batch, without_null_categories
 from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError
 from jobrunner.data.formats.inputs import (
@@ -105,7 +106,7 @@ class _NarrowedFileSource(ListedFileSource):
             if key_range.column in self.format.path_columns and key_range.column in format.open_source().path_texts(
                 byte_range.file
             ):
-                data_type = pa.ipc.read_schema(pa.py_buffer(self.format.encoded_schema)).field(key_range.column).type
+                data_type = schema_of(self.format.encoded_schema).field(key_range.column).type
                 if key_range.excludes_constant(path_value(format, byte_range.file, key_range.column, data_type)):
                     return True
         return False
@@ -174,7 +175,7 @@ class _ConformingReader(RecordReader):
         self._reader = reader
         self._context = context
         self._hints = planning_of(context).hints
-        self._schema = pa.ipc.read_schema(pa.py_buffer(encoded_schema))
+        self._schema = schema_of(encoded_schema)
         self._file = file
         self._format = format
         self._constants: dict[str, pa.Scalar] = {}  # The values of the columns that come from the file's path.
@@ -217,9 +218,9 @@ class _ConformingReader(RecordReader):
     def _schema_for(self, batch: pa.RecordBatch) -> pa.Schema:
         """Return the target schema, in which text stays dictionary-encoded if the scan allows that."""
         schema = self._schema
-        for field in batch.schema:
-            if field.name in self._hints.encoded and field.type == ENCODED_TEXT:
-                schema = schema.set(schema.get_field_index(field.name), pa.field(field.name, ENCODED_TEXT))
+        for name in set(self._hints.encoded).intersection(batch.schema.names):
+            if batch.schema.field(name).type == ENCODED_TEXT:
+                schema = schema.set(schema.get_field_index(name), pa.field(name, ENCODED_TEXT))
         return schema
 
     def position(self, record: int) -> RecordPosition | None:

@@ -28,6 +28,8 @@ from jobrunner.data.formats.csv.rows import (
 from jobrunner.data.formats.lazy_imports import arrow, pa, pa_csv, value_texts
 
 _SURROGATE = re.compile(rb"\xed[\xa0-\xbf]")
+_BLOCK_BYTES_MIN = 1 << 12  # Python splits a smaller block before Arrow has started its reader.
+_SHORT_COLUMN_BYTES = 1 << 13
 
 
 def split_with_arrow(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
@@ -37,7 +39,7 @@ def split_with_arrow(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
         dialect.is_padded or dialect.has_quotes(block) or not has_plain_lines(block, dialect)
     )
     # Arrow would drop a byte order mark, but only at the start of a file is it no text.
-    if not has_spaces and not block.lstrip(b" ").startswith(codecs.BOM_UTF8):
+    if len(block) >= _BLOCK_BYTES_MIN and not has_spaces and not block.lstrip(b" ").startswith(codecs.BOM_UTF8):
         with suppress(pa.ArrowInvalid):
             if size := plain_size(block, dialect):
                 return _split_plain(block[:size], dialect, shape)
@@ -64,8 +66,10 @@ def _split_plain(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
     if dialect.skips_spaces:
         data = re.sub(b"(?<![^%b\r\n]) +" % re.escape(dialect.delimiter.encode()), b"", data)
 
-    # Null detection slows Arrow down, so enable it only if quoted and unquoted empty fields must be distinguished.
-    detects_nulls = dialect.empty_is_null and dialect.has_quotes(block)
+    # Null detection slows Arrow down for each field, and `blank_as_null` takes its time for each column. Only Arrow can
+    # distinguish quoted and unquoted empty fields.
+    has_short_columns = len(block) < _SHORT_COLUMN_BYTES * len(names)
+    detects_nulls = dialect.empty_is_null and (has_short_columns or dialect.has_quotes(block))
     convert = pa_csv.ConvertOptions(
         column_types=dict.fromkeys(names, pa.string()),
         include_columns=wanted or names[:1],  # Arrow reads all columns if the list is empty.
@@ -76,7 +80,7 @@ def _split_plain(block: bytes, dialect: Dialect, shape: Shape) -> Rows:
     )
     table, bad = _read_table(data, dialect, list(names), convert)
 
-    columns = {name: arrow.as_array(table[name]) for name in wanted}
+    columns = dict(zip(wanted, map(arrow.as_array, table.columns), strict=False))
     if dialect.empty_is_null and not detects_nulls:
         columns = {name: value_texts.blank_as_null(column) for name, column in columns.items()}
     return Rows(data=block, dialect=dialect, width=len(names), columns=columns, count=len(table), bad=bad)

@@ -6,10 +6,13 @@ skipping it would lose data, so `MisfitError` is raised.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.data.formats.csv.rows import Rows
 from jobrunner.data.formats.csv.spellings import NULL_SPELLINGS, Spelling
@@ -18,6 +21,9 @@ from jobrunner.data.formats.lazy_imports import arrow, arrow_types, notations, n
 from jobrunner.data.formats.record_places import without_indices, without_rows
 
 STRING = "string"
+
+# With fewer rows, the fixed cost of converting a column exceeds that of copying it.
+_SHORT_COLUMN_ROWS = 2_048
 
 type Misfits = dict[int, str]  # Why values do not fit, by their index among the good rows.
 
@@ -66,17 +72,49 @@ def to_dicts(rows: Rows, columns: Sequence[Column]) -> tuple[list[dict[str, Any]
 
 def to_batch(rows: Rows, columns: Sequence[Column]) -> tuple[pa.RecordBatch, Misfits]:
     """Convert the result of `split_with_arrow`, and omit the rows that do not fit. Raises MisfitError."""
+    converted = dict(_convert_together(rows, columns)) if rows.count < _SHORT_COLUMN_ROWS else {}
     arrays = {}
     misfits: Misfits = {}
     for column in columns:
-        if column.name in rows.columns:
+        if column.name in converted:
+            arrays[column.name] = converted[column.name]
+        elif column.name in rows.columns:
             arrays[column.name], own_misfits = _convert(rows.columns[column.name], column)
             misfits = own_misfits | misfits
         else:
             arrays[column.name] = pa.nulls(rows.count, value_texts.named_type(column.type_name))
 
     batch = pa.RecordBatch.from_struct_array(arrow.struct_of(arrays, rows.count))
+    if converted:
+        # Each of these columns would keep the others alive, and count their bytes as its own.
+        batch = arrow.copy_if_table(batch)
     return without_rows(batch, misfits), misfits
+
+
+def _convert_together(rows: Rows, columns: Sequence[Column]) -> Iterator[tuple[str, pa.Array]]:
+    """Convert columns that are read alike as one, and yield their names and values.
+
+    If a value does not fit, its whole group is left out, because the report must name the right column and row.
+    """
+    groups = defaultdict[object, list[Column]](list)
+    for column in columns:
+        if column.name in rows.columns:
+            treatment = (column.type_name, column.notation, column.spelling.key, column.is_inferred)
+            groups[treatment].append(column)
+
+    for group in groups.values():
+        first, *others = group
+        # A categorical column would get the categories of the others.
+        if not others or arrow_types.contains_type(value_texts.named_type(first.type_name), pa.types.is_dictionary):
+            continue
+
+        texts = pa.concat_arrays([rows.columns[column.name] for column in group])
+        with suppress(MisfitError):
+            typed, misfits = _convert(texts, replace(first, finds_all_misfits=False))
+            if misfits:
+                continue
+            for number, column in enumerate(group):
+                yield column.name, typed.slice(number * rows.count, rows.count)
 
 
 def _convert(texts: pa.Array, column: Column) -> tuple[pa.Array, Misfits]:

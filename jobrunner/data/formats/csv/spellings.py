@@ -31,6 +31,12 @@ class Spelling(msgspec.Struct, frozen=True):
         return by_column.get(self.name, by_column.get(OTHER_COLUMNS))
 
     @property
+    def key(self) -> str:
+        """A key that columns share if no option names them, so that they are spelt alike."""
+        is_named = any(self.name in by_column for by_column in self.options.values())
+        return self.name if is_named else OTHER_COLUMNS
+
+    @property
     def notations(self) -> list[str]:
         return [notation for notation in map(self.stated, ("date_format", "decimal")) if notation]
 

@@ -221,9 +221,7 @@ class _ColumnSubset(msgspec.Struct, FormatWrapper, SeekingFormat, frozen=True):
     encoded_schema: bytes
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.format.open_source().read_columns(
-            stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
-        )
+        return self.format.open_source().read_columns(stream, byte_range, arrow.schema_of(self.encoded_schema))
 
     def open_source(self) -> FileSource:
         return _ColumnSubsetSource(self)
@@ -233,9 +231,7 @@ class _ColumnSubsetSource(FileSource):
     format: _ColumnSubset
 
     def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        self.format.format.open_source().prefetch_range(
-            stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.format.encoded_schema))
-        )
+        self.format.format.open_source().prefetch_range(stream, byte_range, arrow.schema_of(self.format.encoded_schema))
 
 
 class ColumnarReader(RecordReader):

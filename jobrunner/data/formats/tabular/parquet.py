@@ -316,7 +316,7 @@ class ParquetReader(ColumnarReader):
             raise self._error(f"{error}; leave it out of types=, and use cast()") from None
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
-        types = ParquetTypes(open_parquet(self._stream))
+        types = types_of(open_parquet(self._stream))
         return types.schema, types.undecoded
 
     def open_groups(self) -> tuple[pq.ParquetFile, ParquetTypes, RowGroupReader, Sequence[int]]:

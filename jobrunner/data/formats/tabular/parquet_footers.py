@@ -14,7 +14,7 @@ from jobrunner.data.columns.types import UNITS
 from jobrunner.data.formats.column_names import check_same_columns
 from jobrunner.data.formats.file_checks import map_files
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
-from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
+from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.data.formats.tabular.parquet_groups import (
     TAIL_BYTES_MIN,
     first_byte,
@@ -22,7 +22,7 @@ from jobrunner.data.formats.tabular.parquet_groups import (
     memory_bytes,
     tail_bytes,
 )
-from jobrunner.data.formats.tabular.parquet_types import pandas_columns, types_of
+from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, pandas_columns, types_of
 from jobrunner.data.formats.tabular.value_ranges import (
     UNKNOWN,
     Bound,
@@ -83,14 +83,13 @@ class Footer:
         return [self.metadata.row_group(number) for number in range(self.metadata.num_row_groups)]
 
     @cached_property
-    def paths(self) -> list[tuple[str, ...]]:
-        """The path of each leaf column, which starts with the name of its top-level column."""
-        return list(leaf_paths(list(self.source.schema_arrow)))
+    def types(self) -> ParquetTypes:
+        return types_of(self.source)
 
     def leaves(self, names: Collection[str]) -> list[int]:
         """Return the indices of the leaf columns that store these columns."""
         wanted = set(names)
-        return [index for index, path in enumerate(self.paths) if path[0] in wanted]
+        return [index for index, path in enumerate(self.types.paths) if path[0] in wanted]
 
     def memory_bytes(self, groups: Sequence[int], names: Collection[str]) -> int:
         """Return a conservative estimate of the in-memory size of these columns in these row groups."""
@@ -101,7 +100,7 @@ class Footer:
         """Estimate the fraction of the file's bytes that these columns occupy, from its first row group."""
         if not self.groups:
             return 1.0
-        sizes = [int(self.groups[0].column(leaf).total_compressed_size) for leaf in range(len(self.paths))]
+        sizes = [int(self.groups[0].column(leaf).total_compressed_size) for leaf in range(len(self.types.paths))]
         return sum(sizes[leaf] for leaf in self.leaves(names)) / max(1, sum(sizes))
 
     def spans(self, groups: Sequence[int]) -> tuple[tuple[int, int], ...]:
@@ -120,15 +119,14 @@ class Footer:
 
     def value_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
         """Return the range of one of the file's columns in each row group, once it has been widened to `data_type`."""
-        return _value_ranges(self.source, self.paths, self.groups, name, data_type)
+        return _value_ranges(self.source, self.types.paths, self.groups, name, data_type)
 
 
 def groups_within(source: pq.ParquetFile, numbers: Sequence[int], key_ranges: Sequence[KeyRange]) -> Sequence[int]:
     """Return the row groups among `numbers` that may have a row within all the ranges that a join can match."""
     for key_range in key_ranges:
-        paths = list(leaf_paths(list(source.schema_arrow)))
         groups = list(map(source.metadata.row_group, numbers))
-        ranges = _value_ranges(source, paths, groups, key_range.column, key_range.type)
+        ranges = _value_ranges(source, types_of(source).paths, groups, key_range.column, key_range.type)
         numbers = [number for number, values in zip(numbers, ranges, strict=True) if not key_range.excludes(values)]
     return numbers
 
@@ -236,7 +234,7 @@ class Footers:
         previous_types = None
         stored_names = []
         for file, footer in zip(files, self.for_files(files), strict=True):
-            types = types_of(footer.source)
+            types = footer.types
             if types is not previous_types:
                 schema = self._format.open_source().selected_schema(file, types.schema, types.undecoded)
                 previous_types = types

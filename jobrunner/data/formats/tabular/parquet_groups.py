@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import BinaryIO
 
@@ -61,13 +61,20 @@ def open_parquet(
 
     `encoded` lists the indices of the leaf columns to read as dictionaries.
     """
+    source = stream
     if metadata is None:
         if remote := remote_file_of(stream):
             remote.cache_tail(tail_bytes(remote.size))
-        metadata = _large_footer(stream)
+        file_bytes = stream.seek(0, os.SEEK_END)
+        if 0 < file_bytes <= TAIL_BYTES_MIN:
+            # Arrow reads all of it for the footer anyway, and would then call the stream again for each column.
+            stream.seek(0)
+            source = pa.BufferReader(read_exactly(stream, file_bytes))
+        else:
+            metadata = _large_footer(stream, file_bytes)
 
     return pq.ParquetFile(
-        stream,
+        source,
         metadata=metadata,
         buffer_size=buffer_bytes,
         read_dictionary=encoded or None,
@@ -83,9 +90,8 @@ def footer_length(tail: bytes) -> int:
     return int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
 
 
-def _large_footer(stream: BinaryIO) -> pq.FileMetaData | None:
+def _large_footer(stream: BinaryIO, file_bytes: int) -> pq.FileMetaData | None:
     """Return a file's footer if it is worth caching, because every split of the file needs all of it."""
-    file_bytes = stream.seek(0, os.SEEK_END)
     stream.seek(max(0, file_bytes - TRAILER_BYTES))
     trailer = read_exactly(stream, min(file_bytes, TRAILER_BYTES))
 
@@ -124,8 +130,8 @@ class RowGroupReader:
         self._source = source
         self._encoded = encoded
         self._probed_row_bytes: int | None = None
-        schema = source.schema_arrow
-        paths = list(leaf_paths(list(schema)))
+        schema = self._schema = source.schema_arrow
+        paths = self._paths = list(leaf_paths(list(schema)))
         names = set(schema.names if columns is None else columns)
         self.leaves = [index for index, path in enumerate(paths) if path[0] in names]
 
@@ -138,10 +144,12 @@ class RowGroupReader:
         positions = {name: position for position, name in enumerate(columns or ())}
         self._ordered_leaves = sorted(self.leaves, key=lambda leaf: positions.get(paths[leaf][0], 0))
 
+    @cached_property
+    def _text_fields(self) -> dict[int, pa.Field]:
         byte_strings = (pa.string(), pa.binary(), pa.large_string(), pa.large_binary())
-        texts = {field.name: field for field in schema if field.type in byte_strings}
-        unique_names = {name for name in texts if schema.get_field_index(name) >= 0}
-        self._text_fields = {leaf: texts[paths[leaf][0]] for leaf in self.leaves if paths[leaf][0] in unique_names}
+        texts = {field.name: field for field in self._schema if field.type in byte_strings}
+        unique_names = {name for name in texts if self._schema.get_field_index(name) >= 0}
+        return {leaf: texts[self._paths[leaf][0]] for leaf in self.leaves if self._paths[leaf][0] in unique_names}
 
     def prefetch(self, numbers: Iterable[int], *, head_bytes: int = 0) -> None:
         """If the file is remote, request its first `head_bytes`, and then the column chunks of these row groups."""
@@ -169,6 +177,11 @@ class RowGroupReader:
         source = self._source
         group = source.metadata.row_group(number)
         chunks = {leaf: group.column(leaf) for leaf in self.leaves}
+        if group.num_rows <= _SMALL_GROUP_ROWS and _surely_fit(chunks.values()):
+            # Estimating the size of such a group would take longer than reading it.
+            yield from self._batches(source, number, rows=rows)
+            return
+
         dictionary_leaves = [leaf for leaf in self._text_fields if _has_few_values(chunks[leaf])]
         buffer_bytes = 0
         if sum(chunk.total_compressed_size for chunk in chunks.values()) > _LOADED_BYTES_MAX:
@@ -283,6 +296,11 @@ def _start_of(chunk: pq.ColumnChunkMetaData) -> int:
 def _span_of(chunk: pq.ColumnChunkMetaData, file_bytes: int) -> Span:
     start = max(0, min(_start_of(chunk), file_bytes))
     return start, min(start + chunk.total_compressed_size, file_bytes)
+
+
+def _surely_fit(chunks: Iterable[pq.ColumnChunkMetaData]) -> bool:
+    """Return whether column chunks would fit in one batch even if each value were as long as its whole chunk."""
+    return bool(sum(chunk.num_values * chunk.total_uncompressed_size for chunk in chunks) <= _BATCH_BYTES_MAX)
 
 
 def memory_bytes(chunks: Iterable[pq.ColumnChunkMetaData]) -> int:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa, pq
 from jobrunner.data.formats.tabular.columnar import VARIANT, has_variant
+from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
 
 if TYPE_CHECKING:
     # As in Spark's JSON: a name, or a struct, array, map or user-defined type.
@@ -32,10 +33,12 @@ class ParquetTypes:
     schema:    All columns, with those types.
     restored:  The columns whose type differs from the one that pyarrow reads, and that type.
     undecoded: The columns that contain a type which cannot be restored, and the name of that type.
+    paths:     The path of each leaf column, which starts with the name of its top-level column.
     """
 
     def __init__(self, source: pq.ParquetFile) -> None:
         schema = source.schema_arrow
+        self.paths = list(leaf_paths(list(schema)))
         self.undecoded = dict(_annotated_columns(source))
         self.restored: dict[str, pa.DataType] = {}
         declared = _spark_columns(source.metadata.metadata or {})

@@ -43,6 +43,9 @@ _INFERRED_TYPES = (  # The first that fits wins.
     pa.time64("us"),
 )
 
+# Every value of those types starts like this. Trying them all would be slow for many columns of text.
+_START_OF_TYPED = re.compile(rb"[-+.0-9]|true|false|[tf]$|nan|inf", re.IGNORECASE)
+
 # Arrow is slow to reject a long column, so a type is first tried on a few strings.
 _PROBE_ROWS = 64
 _PROBE_BYTES = 1 << 14
@@ -79,7 +82,7 @@ def infer_type(texts: pa.Array) -> pa.DataType:
     Nulls and empty strings fit every type. A column that has nothing else is a string column.
     """
     non_blank = blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
-    if not len(non_blank):
+    if not len(non_blank) or not _START_OF_TYPED.match(_characters(non_blank[:1]).data):
         return pa.string()
     for kind in _INFERRED_TYPES:
         try:
@@ -316,6 +319,8 @@ def _has_plus_or_leading_zero(numbers: pa.Array) -> bool:
     first = characters.take(offsets[:-1], mode="clip")
     # The signs precede the digits in ASCII.
     rows = np.flatnonzero(first <= ord("0"))
+    if not len(rows):
+        return False
     if numbers.null_count:
         rows = rows[numbers_of(numbers.is_valid())[rows] == 1]
     signs = first[rows]

@@ -5,7 +5,7 @@ Errors report a row's origin, its position in the input. `derived` and `slice_wi
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, groupby
 
 import numpy as np
 import pyarrow as pa
@@ -22,7 +22,7 @@ from jobrunner.data.columns.arrow import (
     pieces,
 )
 from jobrunner.data.columns.conversion import as_list, conform, conform_batch
-from jobrunner.data.columns.types import NoCommonType, contains_type, wider_type, without_dictionaries
+from jobrunner.data.columns.types import NoCommonType, contains_type, has_only_scalars, wider_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.operators.origins import (
     derived,
@@ -47,6 +47,8 @@ _KERNEL_ROW_BYTES = 64
 
 # Below this size, the overhead per batch outweighs the memory saved.
 _PIECE_BYTES_MIN = 1 << 14
+
+_JOINED_BYTES_MAX = 1 << 18
 
 
 def columns_of(batch: pa.RecordBatch) -> Columns:
@@ -198,6 +200,21 @@ def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[
         buffered_bytes += size
     if buffered:
         yield _concatenate_and_clear(buffered), True
+
+
+def with_tiny_joined(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Join runs of tiny batches, as from tiny files, on each of which a kernel would spend only its fixed cost."""
+
+    def kind_of(batch: pa.RecordBatch) -> tuple[bool, pa.Schema]:
+        # Joining would merge the categories of dictionaries, which may determine the order of the rows.
+        is_tiny = batch.get_total_buffer_size() < _PIECE_BYTES_MIN and has_only_scalars(batch.schema)
+        return is_tiny, batch.schema
+
+    for (is_tiny, _), run in groupby(filter(len, batches), kind_of):
+        if is_tiny:
+            yield from (chunk for chunk, _ in chunks(run, min(_JOINED_BYTES_MAX, piece_bytes())))
+        else:
+            yield from run
 
 
 def _concatenate_and_clear(batches: list[pa.RecordBatch]) -> pa.RecordBatch:

@@ -35,6 +35,7 @@ from jobrunner.dataset.operators.tables.batches import (
     take,
     take_in_pieces,
     with_columns,
+    with_tiny_joined,
 )
 from jobrunner.dataset.operators.tables.exchange import EdgeBatches, HeadRows, Part, Partitioner, broadcast
 from jobrunner.dataset.operators.tables.hot_keys import is_uneven, note_hot_key
@@ -206,7 +207,7 @@ class SampleKeys(Partitioner, frozen=True):
         numbers: list[Integers] = []
         stride = 1
         rows_seen = 0
-        for batch in items:
+        for batch in with_tiny_joined(items):
             while (rows_seen + len(batch)) // stride > 2 * sample_size:
                 stride *= 2
                 if sample:
@@ -286,7 +287,7 @@ class ByRange(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
         bounds = None
-        for batch in filter(len, items):
+        for batch in with_tiny_joined(items):
             if partitions == 1:
                 yield 0, batch
                 continue

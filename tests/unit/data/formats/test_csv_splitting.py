@@ -184,8 +184,10 @@ def check_reader(seed: int, path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(
     "seeds", [[*range(400), 105_683, 105_816], pytest.param(range(400, 20_000), marks=pytest.mark.extended)]
 )
-def test_splitters_agree_with_the_standard_library(seeds: Iterable[int]) -> None:
+def test_splitters_agree_with_the_standard_library(seeds: Iterable[int], monkeypatch) -> None:
     for seed in seeds:
+        # Empty fields become null in one of two ways.
+        monkeypatch.setattr("jobrunner.data.formats.csv.arrow_rows._SHORT_COLUMN_BYTES", seed % 2 * 1_000)
         check_splitters(seed)
 
 
