@@ -260,7 +260,7 @@ def path_value(format: FileInputFormat, file: InputFile, name: str, data_type: p
         return _parsed_text(text, data_type)
     except value_texts.TextParseError as error:
         reason = f"column {name} in its path: {text!r} is not a valid {data_type}"
-        raise BadInput(f"{file.url}: {reason}", url=file.url, offset=0) from error
+        raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0) from error
 
 
 class _RecordRangeReader(RecordReader):

@@ -21,6 +21,7 @@ from jobrunner.data.formats.textual.csv_blocks import MULTILINE_ADVICE, RowBlock
 from jobrunner.data.formats.textual.csv_head import head_for_rows, row_dialect
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
@@ -139,4 +140,4 @@ class CsvReader(RecordReader):
         for name in self._options.types:
             if (spelling := untyped.get(normalized_name(name))) and name not in names:
                 reason = f"types= names {name!r}, but the file spells it {spelling!r}; add that spelling"
-                raise BadInput(f"{url}: {reason}", url=url, offset=0)
+                raise BadInput(f"{shown_url(url)}: {reason}", url=url, offset=0)
