@@ -46,6 +46,7 @@ BATCH_ROWS = 1 << 17
 _BYTES_MAX = (1 << 31) - 1  # The size limit of a column with 32-bit offsets.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
+_FEW_TEXTS = 64
 _WIDE_COLUMNS_MIN = 64
 
 # The `date` objects for this many days since 1970 are created once and shared.
@@ -220,14 +221,14 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
 def _text_ends(texts: Sequence[str], joined: str) -> Integers:
     """Return the offset after each string in the UTF-8 of their concatenation, `joined`."""
     are_short = len(joined) <= _SHORT_TEXT_CHARS * len(texts)
-    # Finding separators is faster than measuring each string.
-    if texts and are_short and "\0" not in joined:
+    # Finding separators is faster than measuring each of many strings.
+    if len(texts) > _FEW_TEXTS and are_short and "\0" not in joined:
         separated = np.frombuffer("\0".join(texts).encode("utf-8", "surrogatepass") + b"\0", np.uint8)
         return np.flatnonzero(separated == 0) - np.arange(len(texts))
     parts: Sequence[str | bytes] = texts
     if not joined.isascii():
         parts = [text.encode("utf-8", "surrogatepass") for text in texts]
-    return np.cumsum(np.fromiter(map(len, parts), np.int64, len(texts)))
+    return np.fromiter(map(len, parts), np.int64, len(texts)).cumsum()
 
 
 def decimal_column(values: Sequence[Decimal], data_type: pa.DataType) -> pa.Array:

@@ -287,7 +287,7 @@ class TextFile(msgspec.Struct, frozen=True):
     def decode_losslessly(self, data: bytes) -> tuple[str, int]:
         """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
         text = data.decode(self.encoding, "surrogatepass" if self.is_transcoded else "surrogateescape")
-        return text, len(_SURROGATE_LINE.findall(text))
+        return text, 0 if text.isascii() else len(_SURROGATE_LINE.findall(text))
 
 
 def open_text(

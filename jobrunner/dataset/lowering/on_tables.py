@@ -33,12 +33,24 @@ from jobrunner.dataset.operators.tables.keys import SortKey
 from jobrunner.dataset.operators.tables.sorting import ByRandomKey, ByRange, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.dataset.plan import nodes
 from jobrunner.dataset.plan.estimates import Estimates
-from jobrunner.dataset.plan.graph import HIDDEN_PREFIX, TOP_RECORDS_MAX, CallSite, Key, Node, Projection, struct_fields
+from jobrunner.dataset.plan.graph import (
+    HIDDEN_PREFIX,
+    TOP_RECORDS_MAX,
+    CallSite,
+    Key,
+    Node,
+    Projection,
+    struct_fields,
+    topological,
+)
 from jobrunner.dataset.plan.lineage import UNKNOWN_SCHEMA, RowSchema
 from jobrunner.dataset.plan.schemas import ResolvedPlan
 from jobrunner.dataset.plan.type_rules import type_of
 
 Types = dict[str, pa.DataType]
+
+_MANY_FILES = 1_000
+_TINY_FILE_BYTES = 1 << 16
 
 
 class TypedBranches(msgspec.Struct, frozen=True, eq=False):
@@ -298,10 +310,19 @@ class TablePlanner:
         whole = []
         narrow = []
         for branch in self.stages.limit_fan_in(branches):
-            rescan = _rescan_branch(branch, names)
+            rescan = None if self._avoids_reopening(branch) else _rescan_branch(branch, names)
             whole.append(branch if rescan else self.stages.stored(branch))
             narrow.append(replace(rescan, is_rescan=True) if rescan else whole[-1])
         return whole, narrow
+
+    def _avoids_reopening(self, branch: Branch) -> bool:
+        """Return whether a branch scans many tiny files, of which one column takes as long to read as all."""
+        # Storing the rows changes the fingerprints of all later stages, so `resume` could not reuse the calls of a
+        # run that has scanned twice.
+        if branch.scan is None or any(node.functions for node in topological(self.plan.root)):
+            return False
+        source = branch.scan(())
+        return source.files >= _MANY_FILES and source.stored_bytes < source.files * _TINY_FILE_BYTES
 
     def by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
         return self.stages.close_all(self.stages.limit_fan_in(table.branches), ByHash(tuple(keys)), call)

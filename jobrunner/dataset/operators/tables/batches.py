@@ -5,7 +5,7 @@ Errors report a row's origin, its position in the input. `derived` and `slice_wi
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, groupby
+from itertools import accumulate, batched, groupby
 
 import numpy as np
 import pyarrow as pa
@@ -19,7 +19,9 @@ from jobrunner.data.columns.arrow import (
     batch_of,
     copy_if_table,
     integers_of,
+    join_batches,
     pieces,
+    schema_of,
 )
 from jobrunner.data.columns.conversion import as_list, conform, conform_batch
 from jobrunner.data.columns.types import NoCommonType, contains_type, has_only_scalars, wider_type, without_dictionaries
@@ -48,7 +50,7 @@ _KERNEL_ROW_BYTES = 64
 # Below this size, the overhead per batch outweighs the memory saved.
 _PIECE_BYTES_MIN = 1 << 14
 
-_JOINED_BYTES_MAX = 1 << 18
+_JOINED_BATCHES_MAX = 32
 
 
 def columns_of(batch: pa.RecordBatch) -> Columns:
@@ -205,14 +207,15 @@ def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[
 def with_tiny_joined(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Join runs of tiny batches, as from tiny files, on each of which a kernel would spend only its fixed cost."""
 
-    def kind_of(batch: pa.RecordBatch) -> tuple[bool, pa.Schema]:
-        # Joining would merge the categories of dictionaries, which may determine the order of the rows.
-        is_tiny = batch.get_total_buffer_size() < _PIECE_BYTES_MIN and has_only_scalars(batch.schema)
-        return is_tiny, batch.schema
+    def schema_if_tiny(batch: pa.RecordBatch) -> bytes:
+        # Unlike a schema itself, its serialized form also compares the metadata.
+        return batch.schema.serialize().to_pybytes() if batch.get_total_buffer_size() < _PIECE_BYTES_MIN else b""
 
-    for (is_tiny, _), run in groupby(filter(len, batches), kind_of):
-        if is_tiny:
-            yield from (chunk for chunk, _ in chunks(run, min(_JOINED_BYTES_MAX, piece_bytes())))
+    for schema, run in groupby(filter(len, batches), schema_if_tiny):
+        # Joining would merge the categories of dictionaries, which may determine the order of the rows.
+        if schema and has_only_scalars(schema_of(schema)):
+            for group in batched(run, _JOINED_BATCHES_MAX, strict=False):
+                yield from join_batches(list(group))
         else:
             yield from run
 

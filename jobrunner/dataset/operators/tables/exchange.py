@@ -35,6 +35,7 @@ from jobrunner.dataset.operators.tables.batches import (
     take,
     where,
     with_columns,
+    with_tiny_joined,
 )
 from jobrunner.dataset.operators.tables.hot_keys import is_uneven, note_hot_key
 from jobrunner.dataset.operators.tables.keys import Codes, row_hashes, stable_order
@@ -101,7 +102,7 @@ class StoreBatches(Partitioner, frozen=True):
     """Send all batches to one partition, in order."""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        return ((0, batch) for batch in items)
+        return ((0, batch) for batch in with_tiny_joined(items))
 
 
 class ByBranch(Partitioner, frozen=True):
@@ -127,7 +128,7 @@ class ByHash(Partitioner, frozen=True):
     keys: tuple[str, ...]
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        for batch in filter(len, items):
+        for batch in with_tiny_joined(items):
             numbers = hash_partitions(batch, self.keys, partitions=task().output_partitions)
             if self.has_hot_key(numbers):
                 note_hot_key(batch, self.keys)
@@ -144,7 +145,7 @@ class ByJoinKey(ByHash, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
         null_rows = 0
-        for batch in filter(len, items):
+        for batch in with_tiny_joined(items):
             numbers = hash_partitions(batch, self.keys, partitions=partitions)
             masks = [valid for name in self.keys if (valid := validity(batch.column(name))) is not None]
             if masks:

@@ -9,11 +9,14 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.data.formats.csv import arrow_rows, columns
-from jobrunner.data.formats.tabular import parquet_groups
+from jobrunner.data.formats.readers import path_value
+from jobrunner.data.formats.tabular import parquet, parquet_groups
 from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet
 from jobrunner.data.formats.textual import csv_head
 from jobrunner.data.formats.values import text_types
+from jobrunner.dataset.lowering import on_tables
 from jobrunner.dataset.operators.tables import sorting
+from jobrunner.dataset.operators.tables.batches import with_tiny_joined
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -121,6 +124,40 @@ def test_sort_partitions_the_rows_of_many_tiny_files_at_once(tmp_path, monkeypat
     assert 0 < row_codes.call_count <= 6
 
 
+@pytest.fixture
+def tiny_files(tmp_path):
+    (tmp_path / "in").mkdir()
+    for number in range(40):
+        pq.write_table(pa.table({"key": [number * 7 % 5], "id": [number]}), tmp_path / "in" / f"{number:02}.parquet")
+    return jr.read_parquet(tmp_path / "in")
+
+
+@pytest.mark.parametrize(("has_function", "opens"), [(False, 40), (True, 80)])
+def test_sort_opens_many_tiny_files_once_unless_resume_needs_its_stages(
+    tiny_files, tmp_path, monkeypatch, has_function, opens
+):
+    monkeypatch.setattr(on_tables, "_MANY_FILES", 40)
+    open_parquet = spy_on(monkeypatch, parquet, "open_parquet")
+    rows = tiny_files.sort("key").map(dict) if has_function else tiny_files.sort("key")
+
+    rows.write_parquet(tmp_path / "out", inline=True, mappers=2, reducers=3)
+
+    assert open_parquet.call_count == opens
+    assert [row["id"] for row in jr.open_output(tmp_path / "out")] == sorted(range(40), key=lambda id: id * 7 % 5)
+
+
+def test_only_tiny_batches_with_equal_metadata_are_joined():
+    tiny = pa.record_batch({"n": [1]})
+    marked = tiny.replace_schema_metadata({"unit": "m"})
+    large = pa.record_batch({"n": range(10_000)})
+    categorical = pa.record_batch({"n": pa.array(["a"]).dictionary_encode()})
+
+    joined = list(with_tiny_joined([tiny, tiny, marked, marked, large, large, categorical, categorical]))
+
+    assert list(map(len, joined)) == [2, 2, 10_000, 10_000, 1, 1]
+    assert joined[1].schema.metadata == {b"unit": b"m"}
+
+
 def test_misspelt_type_is_reported_without_the_secrets_of_the_url(monkeypatch):
     monkeypatch.setattr(csv_head, "open_input", lambda file: io.BytesIO(b"ID\n1"))
     file = InputFile("https://me:secret@example.org/a.csv", 4, -1)
@@ -129,3 +166,11 @@ def test_misspelt_type_is_reported_without_the_secrets_of_the_url(monkeypatch):
 
     with pytest.raises(BadInput, match=r"https://me:\*\*\*@example.org/a.csv: types= names 'id'"):
         list(reader)
+
+
+def test_bad_partition_value_is_reported_without_the_secrets_of_the_url():
+    file = InputFile("https://me:secret@example.org/day=x/a.csv", 4, -1)
+    format = Mock(**{"open_source.return_value.path_texts.return_value": {"day": "x"}})
+
+    with pytest.raises(BadInput, match=r"https://me:\*\*\*@example.org/day=x/a.csv: column day in its path"):
+        path_value(format, file, "day", pa.int64())
