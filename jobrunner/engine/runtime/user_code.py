@@ -19,6 +19,7 @@ from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.read_context import BadRecord
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.retries import parse_retry_after
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.runtime.cursor import TracedBatch, shown_record_of
@@ -151,6 +152,9 @@ def describe_failure(error: BaseException) -> FailureReport:
     if batch := error.__dict__.pop(_BATCH_ATTRIBUTE, None):
         error.add_note(f"(in the batch of {batch.describe()})")
         position = batch.position() or (position and RecordPosition(position.url, -1))
+    if position is not None:
+        # The masters keep the position and show it to everyone, and a URL may have a signature.
+        position = msgspec.structs.replace(position, url=shown_url(position.url))
 
     if isinstance(error, IsolatedError):
         return msgspec.structs.replace(error.report, message=summary(error), position=position, record=record)

@@ -25,6 +25,7 @@ from jobrunner.data.formats.read_context import ByteRange
 from jobrunner.data.formats.record_reader import RecordReader
 from jobrunner.data.formats.textual.text import as_binary, as_bytes
 from jobrunner.data.storage.filesystem import changed_error
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import InputFile
@@ -115,7 +116,8 @@ class RecordsReader(RecordReader):
         length = self._length
         if excess := input_file.bytes % length:
             reason = f"{input_file.bytes} bytes is not a multiple of the record length {length}"
-            raise BadInput(f"{input_file.url}: {reason}", url=input_file.url, offset=input_file.bytes - excess)
+            message = f"{shown_url(input_file.url)}: {reason}"
+            raise BadInput(message, url=input_file.url, offset=input_file.bytes - excess)
         start = -(-self._range.start // length) * length  # Rounded up to a record boundary.
         end = -(-self._range.end // length) * length
         size = max(1, BLOCK_BYTES // length) * length

@@ -73,7 +73,7 @@ from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encode
 from jobrunner.data.formats.used_paths import PathStep, UsedPath
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
-from jobrunner.data.storage.urls import is_local
+from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
@@ -418,7 +418,7 @@ class JsonReader(LineReader):
 
     def _unskippable_error(self, offset: int) -> BadInput:
         reason = "it cannot be skipped, because no newline separates it from the next one; repair the file"
-        message = f"{self.url}: the JSON object at byte {offset} is malformed; {reason}"
+        message = f"{shown_url(self.url)}: the JSON object at byte {offset} is malformed; {reason}"
         return BadInput(message, url=self.url, offset=offset)
 
     def _open_document(self) -> None:
