@@ -105,7 +105,10 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
         worker_sizes.append((slots, capacity))
     for resources in requests:
         if not fits_any(resources, worker_sizes):
-            raise SpecError(f"each task requests {resources}, but {describe_workers(worker_sizes)}")
+            problem = f"each task requests {resources}, but {describe_workers(worker_sizes)}"
+            if resources.milli_gpus and not any(capacity.gpus for _, capacity in worker_sizes):
+                problem += "; to try the job without a GPU, set worker.gpus=0, which pretends that device 0 exists"
+            raise SpecError(problem)
 
 
 def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:

@@ -7,6 +7,7 @@ from textwrap import dedent
 
 import pytest
 
+import jobrunner as jr
 from jobrunner import open_output
 from jobrunner.testing import LocalCluster
 from tests.support.clusters.crash_cluster import LONG_LEASES
@@ -158,3 +159,11 @@ def test_row_that_breaks_cuda_costs_only_itself(python, tmp_path, step):
     reasons = [bad["reason"] for bad in open_output(tmp_path / "out", name="bad_records")]
     assert len(reasons) == 3
     assert all("broke its CUDA context with RuntimeError: CUDA error: device-side assert" in text for text in reasons)
+
+
+def test_machine_without_a_gpu_is_told_how_to_pretend():
+    rows = jr.from_items([1, 2]).map(str, gpus=1)
+
+    with pytest.raises(jr.SpecError, match=r"worker\.gpus=0"):
+        rows.collect(settings={"worker.gpus": "none"})
+    assert rows.collect(settings={"worker.gpus": "0"}) == ["1", "2"]

@@ -34,6 +34,7 @@ _NUMBER = "|".join([*NUMBER_PATTERNS.values(), r"\d*\.\d+|\d+\.|[０-９．，]+
 _SPACE = "[ \N{NO-BREAK SPACE}]"
 _AMOUNT = rf"^[-+−(]?[$€£¥]? ?[-−]?({_NUMBER}){_SPACE}?[%$€£¥]?[-)]?$"
 _IDENTIFIER = r"^(0\d+|\+\d[\d ]{6,})$"  # A postcode or a phone number.
+_INTEGER = r"^[-+]?\d{1,18}$"
 _LONG_ID = r"^\d{16,}$"
 _THOUSAND_OR_FRACTION = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"
 _CODE = re.compile(r"\w*\d[\w./-]*|\w+[./-][\w./-]*\d\w*|[A-Z]")  # As in 12a, A-7 and X.
@@ -226,7 +227,12 @@ class TextColumn:
 
     def _declaration(self, notations: Sequence[str], *, kind: str) -> str:
         """Return the options that declare the column's type, and if necessary one of these notations."""
-        type_name = "float64" if kind == "number" else "timestamp[us]" if self._count(r"\d:\d") else "date32"
+        if kind == "number":
+            # A float would round long ids.
+            are_integers = self._count(_INTEGER) == self._count(_AMOUNT) == are_numbers(self._values).true_count
+            type_name = "int64" if are_integers else "float64"
+        else:
+            type_name = "timestamp[us]" if self._count(r"\d:\d") else "date32"
         declared = f"types={{{self.spelling.name!r}: {type_name!r}}}"
         # A declared column has no default spellings of None.
         if self.with_default_nulls.null_count > self.written.null_count:

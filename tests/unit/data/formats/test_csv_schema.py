@@ -127,6 +127,20 @@ def test_later_misfit_fails_with_place_and_fix(tmp_path: Path, value: str, advic
     assert advice in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("first", "type_name"),
+    [(9_007_199_254_740_993, "int64"), (-1, "int64"), (1.5, "float64"), (1e20, "float64"), (10**19, "float64")],
+)
+def test_advice_for_a_word_among_numbers_keeps_the_numbers(tmp_path, caplog, first, type_name):
+    path = write(tmp_path / "a.csv", f"id,x\n{first},a\n2,b\n3,c\n4,d\n5,e\noops,f\n")
+
+    assert schema_of(Csv(), path).field("id").type == pa.string()
+    assert f"types={{'id': {type_name!r}}} and on_error='skip'" in caplog.text
+
+    rows = jr.read_csv(path, types={"id": type_name}, on_error="skip").collect(inline=True, max_error_rate=0.5)
+    assert [row["id"] for row in rows] == [first, 2, 3, 4, 5]
+
+
 def test_only_scanned_columns_are_converted(tmp_path: Path) -> None:
     path = write(tmp_path / "a.csv", "a,b\n1,x\n2,3\n")
     format = Csv(types={"b": "int64"})
