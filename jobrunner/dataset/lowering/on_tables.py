@@ -307,22 +307,16 @@ class TablePlanner:
 
     def read_twice(self, branches: Sequence[Branch], names: Sequence[str]) -> tuple[list[Branch], list[Branch]]:
         """Return branches with all columns, and others with at least the columns `names` of the same rows."""
+        # Storing the rows changes the fingerprints of all later stages, so `resume` could not reuse the calls of a
+        # run that has scanned twice.
+        has_functions = any(node.functions for node in topological(self.plan.root))
         whole = []
         narrow = []
         for branch in self.stages.limit_fan_in(branches):
-            rescan = None if self._avoids_reopening(branch) else _rescan_branch(branch, names)
+            rescan = _rescan_branch(branch, names, reopens_tiny_files=has_functions)
             whole.append(branch if rescan else self.stages.stored(branch))
             narrow.append(replace(rescan, is_rescan=True) if rescan else whole[-1])
         return whole, narrow
-
-    def _avoids_reopening(self, branch: Branch) -> bool:
-        """Return whether a branch scans many tiny files, of which one column takes as long to read as all."""
-        # Storing the rows changes the fingerprints of all later stages, so `resume` could not reuse the calls of a
-        # run that has scanned twice.
-        if branch.scan is None or any(node.functions for node in topological(self.plan.root)):
-            return False
-        source = branch.scan(())
-        return source.files >= _MANY_FILES and source.stored_bytes < source.files * _TINY_FILE_BYTES
 
     def by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
         return self.stages.close_all(self.stages.limit_fan_in(table.branches), ByHash(tuple(keys)), call)
@@ -421,14 +415,16 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
     return columns, operators
 
 
-def _rescan_branch(branch: Branch, names: Sequence[str]) -> Branch | None:
+def _rescan_branch(branch: Branch, names: Sequence[str], *, reopens_tiny_files: bool = True) -> Branch | None:
     """Return a branch that rereads the columns `names` from the source, or None if the rows must be stored."""
     scanned = _columns_scanned(branch, names)
     if scanned is None or branch.scan is None:
         return None
     columns, operators = scanned
     pruned = branch.scan(columns)
-    if not pruned.is_cheap_to_repeat:
+    # One column of a tiny file takes as long to read as all of them.
+    has_tiny_files = pruned.files >= _MANY_FILES and pruned.stored_bytes < pruned.files * _TINY_FILE_BYTES
+    if not pruned.is_cheap_to_repeat or (has_tiny_files and not reopens_tiny_files):
         return None
     return replace(branch, source=pruned.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
 

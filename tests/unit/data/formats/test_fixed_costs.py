@@ -111,14 +111,11 @@ def test_typed_column_may_start_without_a_digit(texts, expected):
     assert str(text_types.infer_type(pa.array(texts))) == expected
 
 
-def test_sort_partitions_the_rows_of_many_tiny_files_at_once(tmp_path, monkeypatch):
+def test_sort_partitions_the_rows_of_many_tiny_files_at_once(tiny_files, tmp_path, monkeypatch):
     row_codes = spy_on(monkeypatch, sorting, "row_codes")
     rows = [{"key": number * 7 % 5, "id": number} for number in range(40)]
-    (tmp_path / "in").mkdir()
-    for row in rows:
-        pq.write_table(pa.Table.from_pylist([row]), tmp_path / "in" / f"{row['id']:02}.parquet")
 
-    jr.read_parquet(tmp_path / "in").sort("key").write_parquet(tmp_path / "out", inline=True, mappers=2, reducers=3)
+    tiny_files.sort("key").write_parquet(tmp_path / "out", inline=True, mappers=2, reducers=3)
 
     assert list(jr.open_output(tmp_path / "out")) == sorted(rows, key=lambda row: row["key"])
     assert 0 < row_codes.call_count <= 6
